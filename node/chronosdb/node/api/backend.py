@@ -14,6 +14,8 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.kafka.coordinator import Coordinator
+from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.letter_retry import LetterRetrier
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.metadata.upgrade import Finalizer
@@ -41,6 +43,8 @@ class Backend:
     transactions: Transactions
     consumers: Consumers
     groups: GroupAdmin
+    coordinator: Coordinator
+    offsets: OffsetStore
     letters: LetterRetrier
     schedules: Schedules
     stats: Stats

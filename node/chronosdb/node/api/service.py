@@ -30,6 +30,7 @@ from chronosdb.node.api.operations.accounts import AccountOperations
 from chronosdb.node.api.operations.cluster import ClusterOperations
 from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
+from chronosdb.node.api.operations.kafka_groups import KafkaGroupOperations
 from chronosdb.node.api.operations.positions import PositionOperations
 from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
@@ -48,6 +49,7 @@ class Session(
     PositionOperations,
     TopicOperations,
     GroupOperations,
+    KafkaGroupOperations,
     ScheduleOperations,
     ClusterOperations,
     AccountOperations,

@@ -42,6 +42,8 @@ from chronosdb.node.frontends.native.connection import Connection, ConnectionOpt
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.kafka.coordinator import Coordinator
+from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.letter_retry import LetterRetrier
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.overview import Overview
@@ -194,7 +196,7 @@ class Node:
         settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
         _install_hooks(broker.hooks, backend, settings, server)
         async with trio.open_nursery() as nursery:
-            for task in (self.service.run, retention.run, settings.run):
+            for task in (self.service.run, retention.run, settings.run, backend.coordinator.run):
                 nursery.start_soon(task)
             if config.http is not None:
                 nursery.start_soon(self._run_metrics, mode, broker, server, overview, scrubber)
@@ -293,6 +295,7 @@ class Node:
     ) -> Backend:
         env, metadata, fanout = self._env, mode.metadata, mode.fanout
         consumers = Consumers(broker, mode.owners)
+        coordinator = Coordinator(metadata, fanout, consumers, mode.may_lead, env.random)
         details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
         schedules = Schedules(env, metadata, broker, fanout, mode.scheduler_leadership)
         accounts = Accounts(metadata, env.clock)
@@ -301,7 +304,9 @@ class Node:
             Forwarder(broker, metadata, fanout),
             Transactions(broker, fanout, env.clock.now_ms),
             consumers,
-            GroupAdmin(broker, consumers, fanout, env.clock),
+            GroupAdmin(broker, consumers, coordinator, fanout, env.clock),
+            coordinator,
+            OffsetStore(broker, metadata, fanout, consumers, coordinator),
             LetterRetrier(broker, consumers, metadata, fanout),
             schedules,
             Stats(env, broker, details, server.traffic),

@@ -25,12 +25,14 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups import merge
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.kafka.coordinator import Coordinator
+from chronosdb.node.groups.leaders import request_leaders
 from chronosdb.node.groups.local import LocalGroups
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.clock import Clock
-from chronosdb.raft import NO_LEADER, GroupInfo
+from chronosdb.raft import GroupInfo
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
 
@@ -43,7 +45,6 @@ _RENEW_TIMEOUT_MS: Final = 1_000
 _UNLOCK_TIMEOUT_MS: Final = 1_000
 #: Time allowed for changing all partitions, including failovers.
 _CHANGE_TIMEOUT_S: Final = 8.0
-_RETRY_S: Final = 0.2
 _FORCE_HINT: Final = ", or use force to redeliver events to them"
 
 R = TypeVar("R", bound=m.Message)
@@ -52,10 +53,17 @@ R = TypeVar("R", bound=m.Message)
 class GroupAdmin:
     """Administrative operations on consumer groups, standalone or across a cluster."""
 
-    def __init__(self, broker: Broker, consumers: Consumers, fanout: Fanout, clock: Clock) -> None:
+    def __init__(
+        self,
+        broker: Broker,
+        consumers: Consumers,
+        coordinator: Coordinator,
+        fanout: Fanout,
+        clock: Clock,
+    ) -> None:
         self._broker = broker
         self._consumers = consumers
-        self._local = LocalGroups(broker, consumers, clock)
+        self._local = LocalGroups(broker, consumers, coordinator, clock)
         self._fanout = fanout
         self._clock = clock
         self._locks_taken = 0
@@ -140,7 +148,8 @@ class GroupAdmin:
         self._consumers.forget(topic)
 
     async def _delete_topic_blocking_joins(self, topic: str) -> None:
-        _check_no_consumers(topic, self._consumers.groups_with_members(topic))
+        names = [info.group for info in self._broker.groups(topic)]
+        _check_no_consumers(topic, [n for n in names if self._local.member_names(topic, n)])
         if self._broker.relay.is_relaying(topic):
             raise _still_relaying(topic)
         with self._consumers.closed(topic):
@@ -199,7 +208,8 @@ class GroupAdmin:
         if self._fanout.standalone:
             async with self._consumers.changing.exclusive((topic, name)):
                 self._broker.group(topic, name)  # The previous holder may have deleted the group.
-                _check_no_members(lock, len(self._consumers.members(topic, name)), hint)
+                _check_no_members(lock, len(self._local.member_names(topic, name)), hint)
+                self._local.evict_kafka_members(topic, name)
                 yield lock
             return
         locked_nodes = self._fanout.nodes()
@@ -245,37 +255,22 @@ class GroupAdmin:
         *,
         lock: f.LockGroup | None,
     ) -> list[R]:
-        """Send a request to a topic's leaders, following failovers until every partition is done.
+        """Send a request to the leaders of all partitions, renewing `lock` between attempts."""
 
-        Raises:
-            ChronosError: a non-retryable error, or the last error before the timeout.
-        """
-        left = set(range(self._broker.topic(topic).partitions))
-        if self._fanout.standalone:  # There is no failover to wait for.
-            return [await self._fanout.request(self._fanout.me, request(sorted(left)), response)]
-        replies: list[R] = []
-        error: ChronosError = Overloaded(
-            f"topic {topic!r} has partitions without a leader; try again"
-        )
-        deadline_s = trio.current_time() + _CHANGE_TIMEOUT_S
-        while True:
-            leaders = self._broker.topic(topic).leaders
-            nodes = sorted({leaders[p] for p in left} - {NO_LEADER})
-            for reply in (await self._fanout.each(nodes, request(sorted(left)), response)).values():
-                if not isinstance(reply, ChronosError):
-                    left.difference_update(done(reply))
-                    replies.append(reply)
-                elif reply.retryable:
-                    error = reply
-                else:
-                    raise reply
-            if not left:
-                return replies
-            if trio.current_time() >= deadline_s:
-                raise error
-            await trio.sleep(_RETRY_S)
+        async def renew() -> None:
             if lock is not None:
                 await self._fanout.request_all(lock, f.GroupLocked, within_ms=_RENEW_TIMEOUT_MS)
+
+        return await request_leaders(
+            self._fanout,
+            partial(self._broker.topic, topic),
+            request,
+            response,
+            done,
+            partitions=range(self._broker.topic(topic).partitions),
+            timeout_s=_CHANGE_TIMEOUT_S,
+            before_retry=renew,
+        )
 
     async def _collect(self, request: m.Message, response: type[R]) -> dict[str, R]:
         """Send a request to all nodes and return the responses; raise only if all of them fail."""
@@ -302,10 +297,11 @@ class GroupAdmin:
     async def _serve_lock(self, peer: str, message: f.LockGroup) -> f.GroupLocked:
         key = (message.topic, message.group)
         async with self._consumers.changing.exclusive(key):  # Wait for joins in progress.
-            members = list(self._consumers.members(*key))
+            members = self._local.member_names(*key)
             if message.force or not members:
                 owner_exists = partial(self._fanout.has_node, peer)
                 self._consumers.locks.put(key, message.token, message.for_ms / 1000, owner_exists)
+                self._local.evict_kafka_members(*key)
         return f.GroupLocked(members)
 
     async def _serve_unlock(self, _peer: str, message: f.UnlockGroup) -> m.Done:

@@ -170,6 +170,12 @@ class Consumers:
         finally:
             self._closed.discard(topic)
 
+    def check_unlocked(self, key: GroupKey) -> None:
+        """Raise Overloaded while a group is being created, reset or deleted."""
+        self.locks.check(key)
+        if self.changing.is_held(key):
+            raise Overloaded(f"group {key[1]!r} of topic {key[0]!r} is being changed; try again")
+
     def members(self, topic: str, group: str) -> dict[str, Subscription]:
         """Return a group's local members, keyed and sorted by name."""
         found = self._groups.get((topic, group))

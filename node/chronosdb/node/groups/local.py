@@ -7,6 +7,8 @@ from functools import partial
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.kafka.coordinator import Coordinator
+from chronosdb.node.groups.kafka.values import MemberInfo
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.dispatcher import Progress
 from chronosdb.node.partition.partition import Partition
@@ -19,10 +21,23 @@ from chronosdb.wire.messages import GroupInfo, GroupMember, GroupMove, GroupPart
 class LocalGroups:
     """Reads and changes group state on this node. Callers check that the group exists."""
 
-    def __init__(self, broker: Broker, consumers: Consumers, clock: Clock) -> None:
+    def __init__(
+        self, broker: Broker, consumers: Consumers, coordinator: Coordinator, clock: Clock
+    ) -> None:
         self._broker = broker
         self._consumers = consumers
+        self._coordinator = coordinator
         self._clock = clock
+
+    def member_names(self, topic: str, name: str) -> list[str]:
+        """Return the names of a group's native or Kafka members on this node."""
+        kafka = self._coordinator.members(topic, name)
+        return [*self._consumers.members(topic, name), *(member.member_id for member in kafka)]
+
+    def evict_kafka_members(self, topic: str, name: str) -> None:
+        """Make a group's Kafka members rejoin, as they would otherwise commit over a reset."""
+        if self._coordinator.members(topic, name):
+            self._coordinator.evict(name)
 
     def parts(self, topic: str) -> GroupParts:
         """Return this node's share of the members and lag of each consumer group of a topic.
@@ -33,7 +48,7 @@ class LocalGroups:
         groups = [
             GroupPart(
                 info.group,
-                list(self._consumers.members(topic, info.group)),
+                self.member_names(topic, info.group),
                 sum(progress.lag for _, progress in _progress(led, info.group)),
             )
             for info in self._broker.groups(topic)
@@ -51,14 +66,19 @@ class LocalGroups:
         led = self._broker.led_partitions(topic)
         now_ms = self._clock.now_ms()
         known = {partition.id.partition for partition in led}
+        members = [_member(m, led) for m in self._consumers.members(topic, name).values()]
+        generation = self._consumers.generation(topic, name)
+        if kafka := self._coordinator.members(topic, name):
+            members = [_kafka_member(number, m, topic) for number, m in enumerate(kafka, 1)]
+            generation = self._coordinator.generation(name)
         return GroupInfo(
             topic,
             name,
             mode="",
             created_ms=0,
-            generation=self._consumers.generation(topic, name),
+            generation=generation,
             partitions=[_row(partition, at, now_ms) for partition, at in _progress(led, name)],
-            members=[_member(m, led) for m in self._consumers.members(topic, name).values()],
+            members=members,
             unknown=[p for p in range(self._broker.topic(topic).partitions) if p not in known],
         )
 
@@ -129,6 +149,11 @@ def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
         at.retrying,
         at.since_ms,
     )
+
+
+def _kafka_member(number: int, member: MemberInfo, topic: str) -> GroupMember:
+    partitions = sorted(member.assignment.partitions.get(topic, ()))
+    return GroupMember(number, member.client_id, partitions, 0, 0, member.member_id)
 
 
 def _member(member: Subscription, partitions: Sequence[Partition]) -> GroupMember:

@@ -239,6 +239,41 @@ class TimelineReport(Message, frozen=True, array_like=True, tag=251):
     totals: dict[str, list[int]]
 
 
+OFFSET_METADATA_CHARS_MAX: Final = 4096
+
+
+class Offset(Struct, frozen=True, array_like=True):
+    """A Kafka group's next position in a partition, or -1 for none, with the client's own text."""
+
+    position: Annotated[int, Meta(ge=-1, le=2**63 - 1)] = -1
+    metadata: Annotated[str, Meta(max_length=OFFSET_METADATA_CHARS_MAX)] = ""
+
+
+Offsets: TypeAlias = dict[PartitionId, Offset]
+
+
+class WriteOffsets(Message, frozen=True, array_like=True, tag=270):
+    """Store a Kafka group's offsets. Only its coordinator sends this. Response: `OffsetsReply`."""
+
+    topic: Name
+    group: Name
+    offsets: Offsets
+
+
+class ReadOffsets(Message, frozen=True, array_like=True, tag=271):
+    """Request a Kafka group's offsets. Response: `OffsetsReply`."""
+
+    topic: Name
+    group: Name
+    partitions: Partitions
+
+
+class OffsetsReply(Message, frozen=True, array_like=True, tag=272):
+    """The committed offsets in those requested partitions that the responding node leads."""
+
+    offsets: Offsets
+
+
 PeerRequest: TypeAlias = (
     m.Publish
     | m.Get  # Needs feature level 1.
@@ -261,6 +296,8 @@ PeerRequest: TypeAlias = (
     | ReportTimeline  # Needs feature level 1.
     | GetKafkaAddress  # Needs feature level 1.
     | RetryLetters
+    | WriteOffsets  # Needs feature level 1.
+    | ReadOffsets  # Needs feature level 1.
 )
 PeerResponse: TypeAlias = (
     m.Done
@@ -278,6 +315,7 @@ PeerResponse: TypeAlias = (
     | m.Committed
     | EffectsApplied
     | NodeReading
+    | OffsetsReply
     | TimelineReport
     | KafkaAddress
 )

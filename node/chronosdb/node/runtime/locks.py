@@ -17,6 +17,10 @@ class KeyedLock(Generic[K]):
     def __init__(self) -> None:
         self._locks: dict[K, trio.Lock] = {}
 
+    def is_held(self, key: K) -> bool:
+        """Return whether a task holds or awaits the lock for `key`."""
+        return key in self._locks
+
     @asynccontextmanager
     async def exclusive(self, key: K) -> AsyncIterator[None]:
         """Hold the lock for `key` while the block runs."""

@@ -37,6 +37,6 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
 
 def required_level(command: commands.Command) -> FeatureLevel:
     """Return the lowest cluster feature level at which `command` may enter the Raft log."""
-    if isinstance(command, commands.PutGroup) and command.mode == "keyed":
+    if isinstance(command, commands.PutGroup) and command.mode in {"keyed", "kafka"}:
         return FeatureLevel.V1
     return COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)

@@ -16,7 +16,7 @@ from chronosdb.raft.machine.topics import missing_topic, too_many
 from chronosdb.raft.machine.view import GroupInfo, TopicInfo
 
 _ORDERED = "ordered"
-GROUP_MODES = (_ORDERED, "shared", "keyed")
+GROUP_MODES = (_ORDERED, "shared", "keyed", "kafka")
 
 
 class Groups:

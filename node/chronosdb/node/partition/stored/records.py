@@ -132,6 +132,8 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
 
     group: str
     start: int
+    #: The text that a Kafka client committed with its offset.
+    metadata: str = ""
 
 
 class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
@@ -143,6 +145,7 @@ class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     cursor: bytes
     #: Log time of the group's creation or last reset.
     since_ms: int
+    metadata: str = ""
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
@@ -210,16 +213,16 @@ def retries(group: str, rows: Sequence[RetryRow] | RetryRows) -> Retries:
 
 def groups(snapshots: Sequence[GroupSnapshot], ts_ms: int, epoch: int) -> Draft:
     """Build a GROUPS record: a snapshot of all groups as of the preceding record."""
-    return _draft(Kind.GROUPS, snapshots, ts_ms, epoch)
+    return _draft(Kind.GROUPS, list(map(_stored_fields, snapshots)), ts_ms, epoch)
 
 
-def group(name: str, start: int, ts_ms: int, epoch: int) -> Draft:
+def group(name: str, start: int, ts_ms: int, epoch: int, metadata: str = "") -> Draft:
     """Build a GROUP record, which creates, resets or deletes a consumer group.
 
     `start` is the group's first event, as an index in delivery order. The special value ENDED
     deletes the group.
     """
-    return _draft(Kind.GROUP, Group(name, start), ts_ms, epoch)
+    return _draft(Kind.GROUP, _stored_fields(Group(name, start, metadata)), ts_ms, epoch)
 
 
 def epoch_start(node_id: str, ts_ms: int, epoch: int) -> Draft:
@@ -334,7 +337,11 @@ def _pack_due(due: Due) -> tuple[bytes, bytes]:
     return _pack(due.offsets), _pack(due.due_ms)
 
 
-def _draft(
-    kind: Kind, body: msgspec.Struct | Sequence[msgspec.Struct], ts_ms: int, epoch: int
-) -> Draft:
+def _stored_fields(body: Group | GroupSnapshot) -> tuple[object, ...]:
+    """Return the fields to encode, omitting empty metadata."""
+    fields = msgspec.structs.astuple(body)
+    return fields if body.metadata else fields[:-1]
+
+
+def _draft(kind: Kind, body: msgspec.Struct | Sequence[object], ts_ms: int, epoch: int) -> Draft:
     return Draft(kind=kind, ts_ms=ts_ms, body=(_encode(body),), epoch=epoch)

@@ -85,6 +85,8 @@ class GroupState:
     retries: RetryTable = field(default_factory=RetryTable)
     #: Log time of the creation or last reset, which identifies the group's incarnation.
     since_ms: int = 0
+    #: The text that a Kafka client committed with its offset.
+    metadata: str = ""
 
     def settle(self, start: int, stop: int) -> None:
         """Mark the events in [start, stop), in delivery order, as done, and drop their retries."""
@@ -97,19 +99,23 @@ class GroupState:
         self.retries.update(rows.compress(is_open))
 
     def copy(self) -> GroupState:
-        return GroupState(self.cursor.copy(), RetryTable(self.retries), self.since_ms)
+        return GroupState(
+            self.cursor.copy(), RetryTable(self.retries), self.since_ms, self.metadata
+        )
 
     def snapshot(self, name: str) -> GroupSnapshot:
         """Encode the group's state for a GROUPS record or a checkpoint."""
         rows = self.retries.rows()
-        return GroupSnapshot(records.retries(name, rows), self.cursor.to_bytes(), self.since_ms)
+        return GroupSnapshot(
+            records.retries(name, rows), self.cursor.to_bytes(), self.since_ms, self.metadata
+        )
 
     @classmethod
     def of(cls, written: GroupSnapshot) -> GroupState:
         """Restore a group from a snapshot. Raises CorruptStateError."""
         retries = RetryTable()
         retries.update(written.retries.packed)
-        return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms)
+        return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
 
 
 class PartitionState:
@@ -247,7 +253,9 @@ class PartitionState:
             self._ended.add(body.group)
             self.groups.pop(body.group, None)
         else:
-            self.groups[body.group] = GroupState(Cursor(body.start), since_ms=ts_ms)
+            self.groups[body.group] = GroupState(
+                Cursor(body.start), since_ms=ts_ms, metadata=body.metadata
+            )
 
     def _apply_carry(self, carry: Carry) -> None:
         """Apply a CARRY record, which holds events copied out of expired segments.

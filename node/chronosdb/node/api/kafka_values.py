@@ -1,0 +1,24 @@
+"""The types that a front end needs for the operations on Kafka groups."""
+
+from chronosdb.node.groups.kafka.values import (
+    NO_GENERATION,
+    Assignment,
+    Caller,
+    Description,
+    GroupError,
+    Join,
+    State,
+)
+from chronosdb.node.peers.fanout_messages import OFFSET_METADATA_CHARS_MAX, Offset
+
+__all__ = [
+    "NO_GENERATION",
+    "OFFSET_METADATA_CHARS_MAX",
+    "Assignment",
+    "Caller",
+    "Description",
+    "GroupError",
+    "Join",
+    "Offset",
+    "State",
+]

@@ -1,0 +1,1 @@
+"""Consumer groups of Kafka clients, which assign partitions themselves and commit offsets."""
