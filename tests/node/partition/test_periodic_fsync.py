@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from chronosdb.wal import DiskFull, Log
 from tests.node.partition.support import HOUR_MS
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import event
@@ -49,3 +50,30 @@ async def test_a_lost_tail_is_not_corruption_after_switching_to_batch_fsync(cloc
         await client.reconnect()
         assert (await client.get("a")).state == "pending"
         assert (await client.get("b")).state == ""
+
+
+async def test_a_clock_step_back_within_the_interval_does_not_delay_the_sync(clock):
+    async with topic_broker(clock, fsync="periodic", fsync_interval_ms=5000) as (node, client):
+        await client.publish(event("a", START_MS + HOUR_MS))
+        await node.wait(3000)
+        node.step_clock(-2500)
+        await node.wait(2100)
+        await cut_power(node)
+        await node.start()
+        await client.reconnect()
+        assert (await client.get("a")).state == "pending"
+
+
+async def test_a_full_disk_does_not_delay_the_sync(clock, monkeypatch):
+    def no_space(*_, **__):
+        raise DiskFull("even the reserve is used up")
+
+    async with topic_broker(clock, fsync="periodic", fsync_interval_ms=1000) as (node, client):
+        await client.publish(event("a", START_MS + HOUR_MS))
+        with monkeypatch.context() as full:
+            full.setattr(Log, "reserve", no_space)
+            await node.wait(1200)
+            await cut_power(node)
+        await node.start()
+        await client.reconnect()
+        assert (await client.get("a")).state == "pending"

@@ -57,6 +57,8 @@ class CommitOptions:
     #: `periodic`: respond first and sync every `fsync_interval_ms`, which a power cut may lose.
     fsync: str = "batch"
     fsync_interval_ms: int = 50
+    #: Timers start a commit of their own only at multiples of this.
+    tick_ms: int = 1
     #: A checkpoint is due after this many bytes of log, or this long after the first of them.
     checkpoint_bytes: int = 16 * 1024 * 1024
     checkpoint_interval_ms: int = 30_000
@@ -181,8 +183,8 @@ class Committer:
         #: A write group is under way.
         self._writing = False
         self._was_inline = False
-        #: `periodic` only: when the oldest unsynced group was written.
-        self._unsynced_since_ms: int | None = None
+        #: `periodic` only: when the unsynced groups must be synced, on the monotonic clock.
+        self._sync_due_ms: int | None = None
         self._window_checked_ms = 0
         #: A requested segment deletion: the new start LSN and the caller's future.
         self._drop: tuple[int, Future[ChronosError | None]] | None = None
@@ -349,20 +351,21 @@ class Committer:
     def _next_deadline_ms(self) -> int | None:
         """Return when the next timer or periodic sync is due."""
         timer = self._state.timers.next_wakeup_ms()
-        if self._unsynced_since_ms is None:
+        if timer is not None:
+            timer += -timer % self._options.tick_ms
+        if self._sync_due_ms is None:
             return timer
-        sync = self._unsynced_since_ms + self._options.fsync_interval_ms
+        sync = self._env.clock.now_ms() + self._sync_due_ms - self._env.clock.monotonic_ms()
         return sync if timer is None else min(timer, sync)
 
     async def _commit(self, proposals: Sequence[Proposal]) -> None:
         while (decisions := self._decide(proposals)).reads:
             proposals = await self._read_for(proposals, decisions.reads)
-        now_ms = decisions.staging.now_ms
         group = self._group_of(decisions)
         self._loader.changed()
         # An exclusive proposal is the only one in its group: see `ProposalQueue.take`.
         exclusive = bool(proposals) and proposals[0].exclusive
-        sync = exclusive or self._must_sync(now_ms, writes=bool(group.drafts))
+        sync = exclusive or self._must_sync(writes=bool(group.drafts))
         sync |= decisions.staging.has_effects
         waiting = group.proposals
         if group.drafts or sync:
@@ -374,7 +377,7 @@ class Committer:
             self._disk.count(group.nbytes)
             if group.published:
                 self._disk.stored()
-            self._unsynced_since_ms = None if sync else (self._unsynced_since_ms or now_ms)
+            self._sync_due_ms = None if sync else (self._sync_due_ms or self._next_sync_ms())
             if self._replication is not None:
                 waiting = await self._replicate(self._replication, waiting)
             self._apply(group, written)
@@ -489,12 +492,13 @@ class Committer:
         nbytes = sum(draft.nbytes for draft in merged)
         return _Group(decisions.accepted, merged, published, expired, fired, adds_data, nbytes)
 
-    def _must_sync(self, now_ms: int, *, writes: bool) -> bool:
+    def _must_sync(self, *, writes: bool) -> bool:
         if self._options.fsync != "periodic":
             return writes
-        since = self._unsynced_since_ms
-        # Sync at once if the clock stepped back, because the elapsed time is unknown.
-        return since is not None and not 0 <= now_ms - since < self._options.fsync_interval_ms
+        return self._sync_due_ms is not None and self._sync_due_ms <= self._env.clock.monotonic_ms()
+
+    def _next_sync_ms(self) -> int:
+        return self._env.clock.monotonic_ms() + self._options.fsync_interval_ms
 
     def _write(self, group: _Group, sync: bool, monotonic_s: Callable[[], float]) -> list[Record]:
         """Append and sync. May run in a worker thread."""
@@ -530,6 +534,9 @@ class Committer:
         else:
             # Even the reserve is used up. Acks and firing wait for space; nothing is dropped.
             self._queue.put_back(kept)
+            if self._sync_due_ms is not None:  # A periodic sync must not wait for space too.
+                await self._env.threads.run(self._log.sync)
+                self._sync_due_ms = None
             await trio.sleep(_FULL_DISK_PAUSE_S)
 
     def _apply(self, group: _Group, written: Sequence[Record]) -> None:
