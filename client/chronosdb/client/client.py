@@ -30,6 +30,7 @@ from chronosdb.client.arguments import (
     time_ms,
 )
 from chronosdb.client.consuming.attachment import SubscriptionOptions
+from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.membership import Membership
@@ -57,7 +58,7 @@ from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
-from chronosdb.client.transaction import TransactionBlock
+from chronosdb.client.transaction import EffectList, TransactionBlock
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
@@ -333,11 +334,13 @@ class Client:
         """
         given = None if id is None else check_message_id(id)
 
-        async def commit(effects: list[m.TopicEffects]) -> m.Committed | None:
-            if not effects:
+        async def commit(effects: EffectList) -> m.Committed | None:
+            if not effects.count:
                 return None
             request = partial(
-                m.Transact, transaction_id=given or self._ids.token(), effects=effects
+                m.Transact,
+                transaction_id=given or self._ids.token(),
+                effects=EffectList.encode([effects]),
             )
             return await self._cluster.call(request, m.Committed)
 
@@ -590,8 +593,8 @@ class Client:
         failure = None
         try:
             await membership.joined()
-            transactor = Transactor(self._cluster, self._seams, options, membership, inbox)
-            yield Subscription(membership, inbox, transactor)
+            sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
+            yield Subscription(membership, inbox, Transactor(sender, self._seams, inbox))
         except BaseException as error:
             failure = error
             raise

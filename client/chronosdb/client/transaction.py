@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
 from typing import Final, TypeAlias
 
@@ -31,8 +31,42 @@ from chronosdb.wire.json_payload import NO_JSON, payload_of
 #: The most that an effect takes in a batch besides its id, key, headers and payload.
 _ROW_BYTES: Final = 32
 
+
+class EffectList:
+    """The collected effects of one transaction, by topic."""
+
+    def __init__(self) -> None:
+        self.by_topic: dict[str, list[tuple[Verb, Row]]] = {}
+        self.count = self.nbytes = 0
+        self.ended = False
+
+    def add(self, topic: str, verb: Verb, row: Row) -> None:
+        """Add an effect, or raise InvalidArgument if the transaction would exceed a limit."""
+        if self.ended:
+            raise RuntimeError("the transaction has ended: add effects inside its `with` block")
+        topics = len(self.by_topic) + (check_name("topic", topic) not in self.by_topic)
+        nbytes = _ROW_BYTES + len(row.message_id) + len(row.key) + len(row.meta) + len(row.payload)
+        check_transaction_size(topics, self.count + 1, self.nbytes + nbytes)
+        self.count += 1
+        self.nbytes += nbytes
+        self.by_topic.setdefault(topic, []).append((verb, row))
+
+    @staticmethod
+    def encode(lists: Iterable[EffectList]) -> list[m.TopicEffects]:
+        """Encode the effects of one or more transactions for a single request."""
+        by_topic: dict[str, list[tuple[Verb, Row]]] = {}
+        for one in lists:
+            for topic, effects in one.by_topic.items():
+                by_topic.setdefault(topic, []).extend(effects)
+        encoded = []
+        for topic, effects in by_topic.items():
+            verbs, rows = zip(*effects, strict=True)
+            encoded.append(m.TopicEffects(topic, bytes(verbs), memoryview(encode_batch(rows))))
+        return encoded
+
+
 #: Commits effects. Returns None if there was nothing to commit.
-Commit: TypeAlias = Callable[[list[m.TopicEffects]], Awaitable[m.Committed | None]]
+Commit: TypeAlias = Callable[[EffectList], Awaitable[m.Committed | None]]
 
 
 class Transaction:
@@ -45,15 +79,13 @@ class Transaction:
         duplicate: After the block, whether an earlier request had already made the commit.
     """
 
-    def __init__(self, seams: Seams) -> None:
+    def __init__(self, seams: Seams, effects: EffectList) -> None:
         self.committed_ts: int | None = None
         self.duplicate = False
         self._now_ms = seams.now_ms
         # Not the client's generator, because the blocking client calls this in other threads.
         self._ids = IdGenerator(seams)
-        self._by_topic: dict[str, tuple[bytearray, list[Row]]] = {}
-        self._count = self._nbytes = 0
-        self._ended = False
+        self._add = effects.add
 
     def publish(
         self,
@@ -109,25 +141,6 @@ class Transaction:
         due_ms, _ = due_time(at, after, self._now_ms)
         self._add(topic, Verb.RESCHEDULE, _change(message_id, key, due_ms))
 
-    def _add(self, topic: str, verb: Verb, row: Row) -> None:
-        if self._ended:
-            raise RuntimeError("the transaction has ended: add effects inside its `with` block")
-        topics = len(self._by_topic) + (check_name("topic", topic) not in self._by_topic)
-        nbytes = _ROW_BYTES + sum(map(len, (row.message_id, row.key, row.meta, row.payload)))
-        check_transaction_size(topics, self._count + 1, self._nbytes + nbytes)
-        self._count += 1
-        self._nbytes += nbytes
-        verbs, rows = self._by_topic.setdefault(topic, (bytearray(), []))
-        verbs.append(verb)
-        rows.append(row)
-
-    def _end(self) -> list[m.TopicEffects]:
-        self._ended = True
-        return [
-            m.TopicEffects(topic, bytes(verbs), memoryview(encode_batch(rows)))
-            for topic, (verbs, rows) in self._by_topic.items()
-        ]
-
 
 class TransactionBlock:
     """An async context manager that yields a `Transaction`, and commits it unless the block raises."""
@@ -138,7 +151,8 @@ class TransactionBlock:
         commit: Commit,
         abort: Callable[[BaseException], Awaitable[None]] | None = None,
     ) -> None:
-        self._transaction = Transaction(seams)
+        self._effects = EffectList()
+        self._transaction = Transaction(seams, self._effects)
         self._commit = commit
         self._abort = abort
         self._begun = False
@@ -160,11 +174,11 @@ class TransactionBlock:
         traceback: TracebackType | None,
     ) -> None:
         transaction = self._transaction
-        effects = transaction._end()  # noqa: SLF001 - not part of the application's interface
+        self._effects.ended = True
         if error is not None:
             if self._abort is not None:
                 await self._abort(error)
-        elif (result := await self._commit(effects)) is not None:
+        elif (result := await self._commit(self._effects)) is not None:
             transaction.committed_ts, transaction.duplicate = result.committed_ms, result.duplicate
 
 

@@ -135,6 +135,21 @@ async def test_of_two_commits_in_one_write_only_one_counts(autojump_clock):
         assert await stored(db) == [b"0"]
 
 
+@pytest.mark.parametrize("third", ["out", "missing"])
+async def test_concurrent_transactions_share_a_request_but_not_a_failure(autojump_clock, third):
+    async def copy(event):
+        with suppress(NotFound):
+            async with event.transaction() as tx:
+                tx.publish(third if event.payload == b"3" else "out", event.payload)
+
+    async with stage(autojump_clock, inputs=6) as (node, db, events):
+        async with trio.open_nursery() as nursery:
+            for event in await anext(events.batches()):
+                nursery.start_soon(copy, event)
+        found = b"".join(sorted(await stored(db))), partition_of(node, "t").state.receipts.unsaved
+        assert found == ((b"012345", 1) if third == "out" else (b"01245", 5))
+
+
 async def test_a_batch_commits_by_partition_and_keeps_its_leases(autojump_clock):
     async with stage(autojump_clock, inputs=20, topic={"partitions": 2}) as (_, db, events):
         await trio.sleep(1)

@@ -2,24 +2,18 @@
 
 from __future__ import annotations
 
-from array import array
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from itertools import chain, pairwise
 
-from chronosdb.client.consuming.attachment import SubscriptionOptions
-from chronosdb.client.consuming.chunk import SETTLED, Slice
+from chronosdb.client.consuming.chunk import Slice
+from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.client.consuming.delivery import Settler, clean_reason
 from chronosdb.client.consuming.inbox import Inbox
-from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
-from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.client.transaction import TransactionBlock
+from chronosdb.client.transaction import EffectList, TransactionBlock
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, LeaseLost
 
@@ -28,10 +22,8 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument, LeaseLost
 class Transactor:
     """Starts and commits the transactions of one subscription."""
 
-    cluster: Cluster
+    sender: CommitSender
     seams: Seams
-    options: SubscriptionOptions
-    membership: Membership
     inbox: Inbox
 
     def begin(self, settler: Settler, slices: Sequence[Slice]) -> TransactionBlock:
@@ -55,9 +47,9 @@ class Transactor:
             else:
                 self._release(slices)
 
-        async def commit(effects: list[m.TopicEffects]) -> m.Committed:
+        async def commit(effects: EffectList) -> m.Committed:
             try:
-                result = await self._commit(slices, effects)
+                result = await self.sender.commit(slices, effects)
             except BaseException as error:
                 if isinstance(error, ChronosError) and (
                     error.retryable or isinstance(error, LeaseLost)
@@ -71,26 +63,6 @@ class Transactor:
 
         return TransactionBlock(self.seams, commit, abort)
 
-    async def _commit(self, slices: Sequence[Slice], effects: list[m.TopicEffects]) -> m.Committed:
-        leases, token = _leases(slices), IdGenerator(self.seams).token()
-        chunk, cluster = slices[0].chunk, self.cluster
-        where = Partition(self.options.topic, chunk.partition)
-
-        async def attempt() -> m.Committed:
-            connection = chunk.attachment.connection
-            subscription: int | None = chunk.attachment.subscription
-            if (
-                self.membership.attached(where.number) is not chunk.attachment
-                or connection.lost.is_set()
-            ):
-                # The leases are gone, but an earlier attempt may have been committed.
-                connection, subscription = await cluster.connection(where), None
-            fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
-            reply = connection.send_request(lambda n: m.Commit(n, *fields, leases, token, effects))
-            return await cluster.response(where, connection, reply, m.Committed)
-
-        return await self.membership.retry(attempt)
-
     def _release(self, slices: Sequence[Slice]) -> None:
         for chunk, start, stop in slices:
             self.inbox.release(chunk, range(start, stop), "interrupted")
@@ -98,28 +70,7 @@ class Transactor:
 
     def _settle(self, slices: Sequence[Slice]) -> None:
         self.inbox.settle(slices)
-        self.membership.return_credits()
-
-
-def _leases(slices: Sequence[Slice]) -> memoryview:
-    """Encode the leases of deliveries. Raise LeaseLost if they cannot all be held."""
-    if any(SETTLED in chunk.marks[start:stop] for chunk, start, stop in slices):
-        raise LeaseLost(
-            "the transaction was not committed, because its event had already been acked, nacked or"
-            " released; a transaction acks by itself"
-        )
-    leases = sorted(
-        (*run, attempt)
-        for chunk, start, stop in slices
-        for attempt, runs in chunk.leases(range(start, stop)).items()
-        for run in runs
-    )
-    origins = {(part.chunk.attachment, part.chunk.since_ms) for part in slices}
-    if len(origins) > 1 or any(first[1] > second[0] for first, second in pairwise(leases)):
-        raise LeaseLost(
-            "the transaction was not committed, because part of its batch was redelivered"
-        )
-    return memoryview(array("q", chain.from_iterable(leases)).tobytes())
+        self.sender.membership.return_credits()
 
 
 async def _fail(settler: Settler, slices: Sequence[Slice], error: Exception) -> None:

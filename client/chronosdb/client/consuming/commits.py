@@ -1,0 +1,181 @@
+"""Sends a subscription's commits, merging concurrent ones of a partition into one request.
+
+A merged request is one larger transaction. If the node refuses it, each part is sent again alone,
+so that one lost lease or stuck target does not fail the others.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections import deque
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import anyio
+from anyio.abc import TaskGroup
+
+from chronosdb.client.consuming.attachment import Attachment, Source, SubscriptionOptions
+from chronosdb.client.consuming.chunk import SETTLED, Slice
+from chronosdb.client.consuming.membership import Membership
+from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.network.leader_cache import Partition
+from chronosdb.client.publishing.ids import IdGenerator
+from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
+from chronosdb.client.transaction import EffectList
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import (
+    AuthError,
+    ChronosError,
+    InvalidArgument,
+    LeaseLost,
+    NotFound,
+    Overloaded,
+)
+from chronosdb.wire.limits import MAX_TRANSACTION_TOPICS
+
+#: Limits of a merged request. Even if each effect has its own topic, the request is valid.
+_MERGED_EFFECTS: Final = MAX_TRANSACTION_TOPICS
+_MERGED_BYTES: Final = 1024 * 1024
+#: Errors which prove that an attempt committed nothing.
+_REFUSALS: Final = (AuthError, InvalidArgument, NotFound, Overloaded)
+
+
+class _Refused(Exception):
+    """A merged request was certainly not committed."""
+
+
+@dataclass(slots=True)
+class _Merged:
+    """Transactions that share one request."""
+
+    parts: dict[EffectList, Sequence[Slice]] = field(default_factory=dict)
+    count: int = 0
+    nbytes: int = 0
+    done: anyio.Event = field(default_factory=anyio.Event)
+    #: None if each part must be sent alone.
+    outcome: m.Committed | m.Failed | None = None
+
+    def fits(self, effects: EffectList) -> bool:
+        return (
+            self.count + effects.count < _MERGED_EFFECTS
+            and self.nbytes + effects.nbytes < _MERGED_BYTES
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class CommitSender:
+    """Commits the transactions of one subscription."""
+
+    cluster: Cluster
+    tasks: TaskGroup
+    ids: IdGenerator
+    options: SubscriptionOptions
+    membership: Membership
+    #: The unsent requests. Invariant: each queue has a task.
+    _queues: dict[tuple[Attachment, Source], deque[_Merged]] = field(default_factory=dict)
+
+    async def commit(self, slices: Sequence[Slice], effects: EffectList) -> m.Committed:
+        """Commit the ack of deliveries together with effects; see `Delivery.transaction`."""
+        if self.cluster.closed:
+            raise client_closed()
+        key = slices[0].chunk.attachment, slices[0].chunk.source
+        if (queue := self._queues.get(key)) is None:
+            queue = self._queues[key] = deque()
+            self.tasks.start_soon(self._drain, key)
+        if not queue or not queue[-1].fits(effects):
+            queue.append(_Merged())
+        merged = queue[-1]
+        merged.parts[effects] = slices
+        merged.count += max(1, effects.count)
+        merged.nbytes += effects.nbytes
+        try:
+            await merged.done.wait()
+        finally:
+            del merged.parts[effects]
+        if isinstance(merged.outcome, m.Failed):
+            raise to_error(merged.outcome)
+        return merged.outcome or await self._send(slices, [effects], is_merged=False)
+
+    async def _drain(self, key: tuple[Attachment, Source]) -> None:
+        queue = self._queues[key]
+        try:
+            while queue:
+                merged = queue.popleft()
+                await self._send_merged(merged)
+                if isinstance(merged.outcome, m.Failed):
+                    return  # During an outage, the rest must not wait for one another's timeouts.
+        finally:
+            for merged in self._queues.pop(key):
+                merged.done.set()
+
+    async def _send_merged(self, merged: _Merged) -> None:
+        try:
+            if slices := [part for some in merged.parts.values() for part in some]:
+                merged.outcome = await self._send(slices, list(merged.parts), is_merged=True)
+        except (_Refused, LeaseLost):
+            merged.outcome = None
+        except ChronosError as error:
+            merged.outcome = to_failed(error)
+        except BaseException:
+            merged.outcome = to_failed(client_closed())
+            raise
+        finally:
+            merged.done.set()
+
+    async def _send(
+        self, slices: Sequence[Slice], lists: Sequence[EffectList], *, is_merged: bool
+    ) -> m.Committed:
+        leases, token, effects = _leases(slices), self.ids.token(), EffectList.encode(lists)
+        chunk, cluster = slices[0].chunk, self.cluster
+        where = Partition(self.options.topic, chunk.partition)
+        may_split = is_merged
+
+        async def attempt() -> m.Committed:
+            nonlocal may_split
+            # A later refusal proves nothing about the first attempt.
+            splits, may_split = may_split, False
+            connection = chunk.attachment.connection
+            subscription: int | None = chunk.attachment.subscription
+            if (
+                self.membership.attached(where.number) is not chunk.attachment
+                or connection.lost.is_set()
+            ):
+                # The leases are gone, but an earlier attempt may have been committed.
+                connection, subscription = await cluster.connection(where), None
+            fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
+            try:
+                reply = connection.send_request(
+                    lambda n: m.Commit(n, *fields, leases, token, effects)
+                )
+                return await cluster.response(where, connection, reply, m.Committed)
+            except _REFUSALS:
+                if splits:
+                    raise _Refused from None
+                raise
+
+        return await self.membership.retry(attempt)
+
+
+def _leases(slices: Sequence[Slice]) -> memoryview:
+    """Encode the leases of deliveries. Raise LeaseLost if they cannot all be held."""
+    if any(SETTLED in chunk.marks[start:stop] for chunk, start, stop in slices):
+        raise LeaseLost(
+            "the transaction was not committed, because its event had already been acked, nacked or"
+            " released; a transaction acks by itself"
+        )
+    held = sorted(
+        (c.positions[i], c.attempts[i]) for c, start, stop in slices for i in range(start, stop)
+    )
+    origins = {(part.chunk.attachment, part.chunk.since_ms) for part in slices}
+    if len(origins) > 1 or len(dict(held)) < len(held):
+        raise LeaseLost(
+            "the transaction was not committed, because part of its batch was redelivered"
+        )
+    triples: list[int] = []
+    for position, attempt in held:
+        if triples[-2:] == [position, attempt]:
+            triples[-2] += 1
+        else:
+            triples += (position, position + 1, attempt)
+    return memoryview(array("q", triples).tobytes())
