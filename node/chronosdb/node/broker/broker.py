@@ -16,9 +16,11 @@ from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionMan
 from chronosdb.node.broker.relay import Relay
 from chronosdb.node.broker.router import Router
 from chronosdb.node.broker.topic_rules import (
+    check_bounds,
     check_settings,
     check_standalone,
     check_topic,
+    default_settings,
     exists_as_requested,
     with_replication,
 )
@@ -39,7 +41,7 @@ from chronosdb.raft import CreateTopic, DeleteGroup, DeleteTopic, GroupInfo, Put
 from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
-from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
 
 logger = logging.getLogger(__name__)
@@ -206,6 +208,28 @@ class Broker:
         """
         command = CreateTopic(name, partitions, settings)
         return await self.run_shielded(partial(self._create_topic, command))
+
+    async def check_new_topic(self, name: str, partitions: int, settings: Mapping[str, int]) -> int:
+        """Validate a topic without creating it, and return the replication factor it would get.
+
+        Raises:
+            Conflict: a topic of that name exists.
+            InvalidArgument: the name or a setting is not allowed.
+        """
+        view = self._metadata.view if self._standalone else await self._metadata.read()
+        if name in view.topics:
+            raise Conflict(f"topic {name!r} already exists")
+        command = CreateTopic(name, partitions, settings)
+        check_bounds(settings)
+        check_topic(command, self._defaults)
+        if self._standalone:
+            check_standalone(settings)
+            return 1
+        return with_replication(command, view, self._defaults.replication).settings["replication"]
+
+    def default_settings(self, replication: int) -> dict[str, int]:
+        """Return this node's defaults for a topic with the given replication factor."""
+        return default_settings(self._defaults, replication)
 
     async def dead_letter_topic(self, name: str) -> TopicInfo:
         """Return a dead-letter topic, creating it if necessary.

@@ -10,6 +10,7 @@ from chronosdb.node.broker.opener import PartitionDefaults
 from chronosdb.node.partition.partition import policy_for
 from chronosdb.node.replication.quorum import default_min_insync
 from chronosdb.raft import ClusterView, CreateTopic, NodeState
+from chronosdb.raft.machine.settings import GROUP_SETTINGS, TOPIC_SETTINGS, settings_problem
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.limits import MAX_NAME_CHARS
@@ -31,13 +32,35 @@ def check_settings(name: str, settings: Mapping[str, int], defaults: PartitionDe
     policy_for(defaults.retry, name, settings)
 
 
+def check_bounds(settings: Mapping[str, int]) -> None:
+    """Raise InvalidArgument for a setting that the metadata would reject."""
+    for name, value in settings.items():
+        if problem := settings_problem({name: value}, TOPIC_SETTINGS):
+            raise InvalidArgument(problem, details={"setting": name})
+
+
+def default_settings(defaults: PartitionDefaults, replication: int) -> dict[str, int]:
+    """Return the value of each setting in a topic that sets only its replication factor."""
+    return {
+        **{name: getattr(defaults.retry, name) for name in GROUP_SETTINGS},
+        "min_insync": default_min_insync(replication),
+        "acks": defaults.commit.acks,
+        "dedup_window_ms": defaults.commit.dedup_window_ms,
+        "max_delay_ms": defaults.commit.max_delay_ms,
+        "max_pending": defaults.commit.max_pending,
+        "retention_ms": defaults.retention.ms,
+        "retention_bytes": defaults.retention.nbytes,
+    }
+
+
 def check_standalone(settings: Mapping[str, int]) -> None:
     """Raise InvalidArgument if the settings need more than a standalone node's one replica."""
     for setting in ("replication", "min_insync"):
         if settings.get(setting, 1) > 1:
             raise InvalidArgument(
                 f"{setting}: a single node keeps only one replica;"
-                f" set {setting} to 1 or run a cluster"
+                f" set {setting} to 1 or run a cluster",
+                details={"setting": setting},
             )
 
 
@@ -59,7 +82,8 @@ def with_replication(command: CreateTopic, cluster: ClusterView, replication: in
     elif known is None and wanted > alive:
         raise InvalidArgument(
             f"replication is {wanted}, but {alive} nodes are alive: use fewer replicas, or start"
-            " more nodes (`chronos cluster status` shows them)"
+            " more nodes (`chronos cluster status` shows them)",
+            details={"setting": "replication"},
         )
     fewest = command.settings.get("min_insync") or default_min_insync(wanted)
     if fewest > wanted:

@@ -16,6 +16,10 @@ from chronosdb.raft import TopicInfo
 from chronosdb.wire import messages as m
 
 
+class _Replication(m.Message, frozen=True):
+    replication: int
+
+
 class TopicOperations(BaseSession):
     """The `Session` methods that manage topics."""
 
@@ -38,6 +42,16 @@ class TopicOperations(BaseSession):
         """Create a topic, or confirm that an identical topic exists."""
         info, created = await self._broker.create_topic(name, partitions, settings)
         return self._topic_reply(info, created=created)
+
+    @operation(Action.ADMINISTER, on_named_topic, m.CreateTopic, audited=False)
+    async def check_new_topic(self, name: str, partitions: int, settings: dict[str, int]) -> int:
+        """Check that a topic is new and valid, and return the replication factor it would get."""
+        return await self._broker.check_new_topic(name, partitions, settings)
+
+    @operation(Action.DESCRIBE, on_session, _Replication)
+    async def default_topic_settings(self, replication: int = 1) -> dict[str, int]:
+        """Return this node's defaults for a topic with the given replication factor."""
+        return self._broker.default_settings(replication)
 
     @operation(Action.ADMINISTER, on_named_topic, m.UpdateTopic)
     async def update_topic(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chronosdb.node.frontends.kafka import metadata
+from chronosdb.node.frontends.kafka import group_admin, group_offsets, groups, metadata, topic_admin
 from chronosdb.node.frontends.kafka.call import Api, Call
 from chronosdb.node.frontends.kafka.schema import API_KEYS, Request, Response
 
@@ -19,6 +19,20 @@ def declare_apis() -> dict[int, Api]:
         Api("sasl_authenticate", 0, 2, _sasl_authenticate, needs_login=False),
         Api("metadata", 0, 12, metadata.metadata),
         Api("describe_cluster", 0, 1, metadata.describe_cluster),
+        Api("find_coordinator", 0, 4, groups.find_coordinator),
+        Api("join_group", 0, 9, groups.join_group),
+        Api("sync_group", 0, 5, groups.sync_group),
+        Api("heartbeat", 0, 4, groups.heartbeat),
+        Api("leave_group", 0, 5, groups.leave_group),
+        Api("offset_commit", 2, 8, group_offsets.offset_commit),
+        Api("offset_fetch", 1, 8, group_offsets.offset_fetch),
+        Api("offset_delete", 0, 0, group_offsets.offset_delete),
+        Api("list_groups", 0, 5, group_admin.list_groups),
+        Api("describe_groups", 0, 5, group_admin.describe_groups),
+        Api("delete_groups", 0, 2, group_admin.delete_groups),
+        Api("create_topics", 2, 7, topic_admin.create_topics),
+        Api("delete_topics", 1, 6, topic_admin.delete_topics),
+        Api("describe_configs", 1, 4, topic_admin.describe_configs),
     ]
     by_key = {API_KEYS[api.name]: api for api in apis}
     ranges = [

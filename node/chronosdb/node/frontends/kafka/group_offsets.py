@@ -1,0 +1,140 @@
+"""OffsetCommit, OffsetFetch and OffsetDelete."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from typing import Final, TypeVar
+
+import trio
+
+from chronosdb.node.api.kafka_values import OFFSET_METADATA_CHARS_MAX, Offset
+from chronosdb.node.frontends.kafka.call import Call
+from chronosdb.node.frontends.kafka.group_errors import group_code, group_name, is_name
+from chronosdb.node.frontends.kafka.groups import caller_of
+from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
+
+_CONCURRENT_TOPICS: Final = 16
+_INDEXES: Final = range(MAX_PARTITIONS_PER_TOPIC)
+
+T = TypeVar("T")
+
+
+async def offset_commit(call: Call, request: Request) -> Response:
+    """Store offsets, and respond once they are durable."""
+    return {"topics": await _for_each(partial(_commit, call, request), request.topics)}
+
+
+async def _commit(call: Call, request: Request, topic: Request) -> Response:
+    codes: dict[int, ErrorCode] = {}
+    offsets: dict[int, Offset] = {}
+    for one in topic.partitions:
+        index, metadata = one.partition_index, one.committed_metadata or ""
+        codes[index] = ErrorCode.unknown_topic_or_partition
+        if len(metadata) > OFFSET_METADATA_CHARS_MAX:
+            codes[index] = ErrorCode.offset_metadata_too_large
+        elif index in _INDEXES and is_name(topic.name):
+            offsets[index] = Offset(max(-1, one.committed_offset), metadata)
+    if offsets:
+        caller = caller_of(request, request.generation_id_or_member_epoch)
+        try:
+            group = group_name(request.group_id)
+            stored = await call.session.commit_offsets(topic.name, group, caller, offsets)
+            codes |= dict.fromkeys(stored, ErrorCode.none)
+        except ChronosError as error:
+            codes |= dict.fromkeys(offsets, group_code(error))
+    return _topic_result(topic.name, codes)
+
+
+async def offset_fetch(call: Call, request: Request) -> Response:
+    """Return the offsets of one group or, from version 8, of several."""
+    if call.version < 8:
+        return await _fetch_group(call, request)
+    groups = {group.group_id: group for group in request.groups}
+    return {"groups": [await _fetch_group(call, group) for group in groups.values()]}
+
+
+async def _fetch_group(call: Call, request: Request) -> Response:
+    await trio.lowlevel.checkpoint()
+    group = request.group_id
+    wanted: dict[str, set[int]] = {}
+    for topic in request.topics or ():
+        wanted.setdefault(topic.name, set()).update(topic.partition_indexes)
+    names = list(wanted)
+    if request.topics is None:
+        try:
+            names = (await call.session.describe_kafka_group(group_name(group))).committed_topics
+        except ChronosError as error:
+            return {"group_id": group, "error_code": group_code(error)}
+    topics = await _for_each(lambda name: _fetch_topic(call, group, name, wanted.get(name)), names)
+    # Clients retry only errors of the whole group, and some ignore those of single partitions.
+    code = next((topic["error_code"] for topic in topics if topic["error_code"]), ErrorCode.none)
+    return {"group_id": group, "topics": topics, "error_code": code}
+
+
+async def _fetch_topic(call: Call, group: str, topic: str, indexes: set[int] | None) -> Response:
+    """Report the offsets of the given partitions, or of all that have one."""
+    code, offsets = ErrorCode.none, {}
+    valid = list(_INDEXES) if indexes is None else [i for i in indexes if i in _INDEXES]
+    try:
+        if is_name(topic):
+            offsets = await call.session.committed_offsets(topic, group_name(group), valid)
+    except ChronosError as error:
+        code = group_code(error)
+    if indexes is None:
+        indexes = {index for index, offset in offsets.items() if offset.position >= 0}
+    partitions = [
+        {
+            "partition_index": index,
+            "committed_offset": offsets.get(index, Offset()).position,
+            "metadata": offsets.get(index, Offset()).metadata,
+            "error_code": code,
+        }
+        for index in sorted(indexes)
+    ]
+    return {"name": topic, "partitions": partitions, "error_code": code}
+
+
+async def offset_delete(call: Call, request: Request) -> Response:
+    """Delete offsets in topics that the group no longer consumes."""
+    try:
+        group = await call.session.describe_kafka_group(group_name(request.group_id))
+    except ChronosError as error:
+        return {"error_code": group_code(error)}
+    if not group.exists:
+        return {"error_code": ErrorCode.group_id_not_found}
+    return {"topics": await _for_each(partial(_delete, call, group.name), request.topics)}
+
+
+async def _delete(call: Call, group: str, topic: Request) -> Response:
+    code, indexes = ErrorCode.none, [one.partition_index for one in topic.partitions]
+    try:
+        await call.session.delete_offsets(topic.name, group, indexes)
+    except ChronosError as error:
+        code = group_code(error, ErrorCode.group_subscribed_to_topic)
+    return _topic_result(topic.name, dict.fromkeys(indexes, code))
+
+
+def _topic_result(name: str, codes: dict[int, ErrorCode]) -> Response:
+    partitions = [{"partition_index": index, "error_code": code} for index, code in codes.items()]
+    return {"name": name, "partitions": partitions}
+
+
+async def _for_each(
+    handle: Callable[[T], Awaitable[Response]], topics: Sequence[T]
+) -> list[Response]:
+    """Handle several topics at a time, so that their fsyncs overlap. Results keep their order."""
+    results: list[Response] = [{} for _ in topics]
+    remaining = enumerate(topics)
+
+    async def work() -> None:
+        for number, topic in remaining:
+            results[number] = await handle(topic)
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        for _ in topics[:_CONCURRENT_TOPICS]:
+            nursery.start_soon(work)
+    return results

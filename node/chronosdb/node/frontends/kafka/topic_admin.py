@@ -1,0 +1,128 @@
+"""CreateTopics, DeleteTopics and DescribeConfigs. Any node accepts them."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable
+from typing import Final
+
+import trio
+
+from chronosdb.node.frontends.kafka.call import Call
+from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
+from chronosdb.node.frontends.kafka.group_errors import is_name
+from chronosdb.node.frontends.kafka.metadata import topic_uuid
+from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.node.frontends.kafka.topic_configs import to_configs, to_settings
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
+from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
+from chronosdb.wire.text import quoted
+
+#: A partition count or replication factor that leaves the choice to the broker.
+_DEFAULT: Final = -1
+_TOPIC_RESOURCE, _BROKER_RESOURCE = 2, 4
+
+
+async def create_topics(call: Call, request: Request) -> Response:
+    """Create topics, or only validate them."""
+    topics = [
+        await _outcome(_create(call, topic, dry_run=request.validate_only)) | {"name": topic.name}
+        for topic in request.topics
+    ]
+    return {"topics": topics}
+
+
+async def _create(call: Call, topic: Request, *, dry_run: bool) -> Response:
+    session, name, partitions = call.session, _topic_name(topic.name), _partition_count(topic)
+    configs = {config.name: config.value for config in topic.configs}
+    settings = to_settings(configs, await session.default_topic_settings())
+    if topic.replication_factor != _DEFAULT:
+        settings["replication"] = topic.replication_factor
+    exists = KafkaError(ErrorCode.topic_already_exists, f"Topic '{name}' already exists.")
+    try:
+        replication = await session.check_new_topic(name, partitions, settings)
+        if not dry_run and not (await session.create_topic(name, partitions, settings)).created:
+            raise exists
+    except Conflict:
+        raise exists from None
+    except InvalidArgument as error:
+        is_factor = error.details.get("setting") == "replication"
+        code = ErrorCode.invalid_replication_factor if is_factor else ErrorCode.invalid_config
+        raise KafkaError(code, error.message) from None
+    created = [] if dry_run else (await session.describe_routes([name])).topics
+    return {
+        "topic_id": topic_uuid(created[0]) if created else None,
+        "num_partitions": partitions,
+        "replication_factor": replication,
+        "configs": to_configs(settings, await session.default_topic_settings(replication)),
+    }
+
+
+def _partition_count(topic: Request) -> int:
+    if topic.assignments:
+        raise KafkaError(
+            ErrorCode.invalid_replica_assignment,
+            "ChronosDB places replicas itself: give a partition count and a replication factor",
+        )
+    count: int = 1 if topic.num_partitions == _DEFAULT else topic.num_partitions
+    if not 1 <= count <= MAX_PARTITIONS_PER_TOPIC:
+        message = f"a topic has 1 to {MAX_PARTITIONS_PER_TOPIC} partitions, not {count}"
+        raise KafkaError(ErrorCode.invalid_partitions, message)
+    return count
+
+
+async def delete_topics(call: Call, request: Request) -> Response:
+    """Delete topics by name or, from version 6, by id."""
+    if call.version < 6:
+        topics = [{"name": name} for name in request.topic_names]
+    else:
+        routes = await call.session.describe_routes(None)
+        names = {topic_uuid(info): info.name for info in routes.topics}
+        topics = [vars(t) | {"name": t.name or names.get(t.topic_id)} for t in request.topics]
+    return {"responses": [t | await _outcome(_delete(call, t["name"])) for t in topics]}
+
+
+async def _delete(call: Call, name: str | None) -> Response:
+    if name is None:
+        raise KafkaError(ErrorCode.unknown_topic_id, "there is no topic with this id")
+    try:
+        await call.session.delete_topic(_topic_name(name))
+    except Conflict as error:
+        raise KafkaError(ErrorCode.policy_violation, error.message) from None
+    return {}
+
+
+async def describe_configs(call: Call, request: Request) -> Response:
+    """Describe the configs of topics. Brokers have none."""
+    resources = {(one.resource_type, one.resource_name): one for one in request.resources}
+    return {"results": [vars(r) | await _outcome(_configs(call, r)) for r in resources.values()]}
+
+
+async def _configs(call: Call, resource: Request) -> Response:
+    if resource.resource_type == _BROKER_RESOURCE:
+        return {}
+    if resource.resource_type != _TOPIC_RESOURCE:
+        raise InvalidArgument("in ChronosDB, only topics have configs")
+    name = _topic_name(resource.resource_name)
+    await call.session.describe_routes([name])  # Waits for a topic that another node just created.
+    own = (await call.session.describe_topic(name)).topic.settings
+    configs = to_configs(own, await call.session.default_topic_settings(own.get("replication", 1)))
+    keys = resource.configuration_keys
+    return {"configs": [config for config in configs if not keys or config["name"] in keys]}
+
+
+def _topic_name(name: str) -> str:
+    if not is_name(name):
+        message = f"invalid topic name {quoted(name)}: use only A-Z a-z 0-9 . _ -"
+        raise KafkaError(ErrorCode.invalid_topic_exception, message)
+    return name
+
+
+async def _outcome(work: Awaitable[Response]) -> Response:
+    """Return the result for one topic of a request, or its error."""
+    try:
+        result = await work
+    except ChronosError as error:
+        code = ErrorCode.request_timed_out if error.retryable else code_of(error)
+        result = {"error_code": code, "error_message": error.message}
+    await trio.lowlevel.checkpoint()
+    return result
