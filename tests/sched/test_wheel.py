@@ -42,11 +42,15 @@ def expire(wheel: Wheel, now_ms: int, limit: int = 1_000_000) -> list[tuple[int,
 class WheelAgainstSortedList(RuleBasedStateMachine):
     """The wheel matches a sorted list under any mix of inserts and clock changes."""
 
-    @initialize(now_ms=starts, tail_max=st.sampled_from([1, 3, 1_000]))
-    def start(self, now_ms: int, tail_max: int) -> None:
+    @initialize(
+        now_ms=starts,
+        tail_max=st.sampled_from([1, 3, 1_000]),
+        slots=st.sampled_from([256, 16, 128, 4096]),
+    )
+    def start(self, now_ms: int, tail_max: int, slots: int) -> None:
         self.now_ms = now_ms
         self.next_key = 0
-        self.wheel = Wheel(now_ms, tail_max=tail_max)
+        self.wheel = Wheel(now_ms, slots=slots, tail_max=tail_max)
         self.model: list[tuple[int, int]] = []
 
     @rule(distances=st.lists(distances, max_size=30), sign=st.sampled_from([1, 1, 1, -1]))

@@ -1,4 +1,4 @@
-"""One level of a timing wheel: a ring of 256 slots.
+"""One level of a timing wheel: a ring of slots.
 
 Each slot appends new timers to a `bytearray`, called its *tail*. When a tail outgrows `tail_max`,
 its timers move into a ring of narrower slots, nested inside the slot. When the wheel reaches that
@@ -22,8 +22,8 @@ if TYPE_CHECKING:
 
     from numpy.typing import NDArray
 
-SLOT_BITS: Final = 8
-SLOTS: Final = 1 << SLOT_BITS
+#: The default number of slots per level.
+SLOTS: Final = 256
 TIMER_BYTES: Final = 16
 
 Packed: TypeAlias = bytes | bytearray | memoryview
@@ -35,15 +35,22 @@ def unpacked(timers: Packed) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     return due_ms, keys
 
 
+def slot_bits(slots: int) -> int:
+    """Return how many bits of a time select one of `slots` slots, a power of two."""
+    assert slots.bit_count() == 1
+    return slots.bit_length() - 1
+
+
 class Level:
     """One level of the timing wheel: a ring of slots, each `1 << shift` milliseconds wide."""
 
-    __slots__ = ("_occupied", "_rings", "_tail_bytes_max", "_tails", "shift")
+    __slots__ = ("_occupied", "_rings", "_slots", "_tail_bytes_max", "_tails", "shift")
 
-    def __init__(self, shift: int, tail_max: int) -> None:
-        assert shift % SLOT_BITS == 0
+    def __init__(self, shift: int, tail_max: int, slots: int = SLOTS) -> None:
+        assert shift % slot_bits(slots) == 0
         assert tail_max > 0
         self.shift = shift
+        self._slots = slots
         self._tail_bytes_max = tail_max * TIMER_BYTES
         # Invariant: no longer than `tail_max` timers, except at the lowest level, where a slot
         # is one millisecond and is never opened.
@@ -61,8 +68,8 @@ class Level:
 
     def place(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         """Distribute timers to slots by due time, with one sort and one append per slot."""
-        slot = ((due_ms >> self.shift) % SLOTS).astype(np.uint8)
-        order = np.argsort(slot, kind="stable")  # a radix sort for 8-bit integers
+        slot = ((due_ms >> self.shift) % self._slots).astype(np.min_scalar_type(self._slots - 1))
+        order = np.argsort(slot, kind="stable")  # a radix sort for 8- and 16-bit integers
         slot = slot[order]
         timers = np.stack((due_ms[order], keys[order]), axis=1).data.cast("B")
         ends = np.flatnonzero(slot[1:] != slot[:-1]) + 1
@@ -71,7 +78,7 @@ class Level:
 
     def append(self, slot: int, timers: Packed) -> None:
         """Append packed timers, which must all belong to `slot`."""
-        assert 0 <= slot < SLOTS
+        assert 0 <= slot < self._slots
         tail = self._tails.get(slot)
         if tail is None:
             tail = self._tails[slot] = bytearray(timers)
@@ -123,7 +130,8 @@ class Level:
         """
         count = 0
         first = max(0, (span_ms.start - start_ms) >> self.shift)
-        for slot in range(first, min(SLOTS, ((span_ms.stop - 1 - start_ms) >> self.shift) + 1)):
+        stop = min(self._slots, ((span_ms.stop - 1 - start_ms) >> self.shift) + 1)
+        for slot in range(first, stop):
             if count >= limit:
                 break
             if (ring := self._rings.get(slot)) is not None:
@@ -193,5 +201,6 @@ class Level:
         ring = self._rings.get(slot)
         if ring is None:
             tail_max = self._tail_bytes_max // TIMER_BYTES
-            ring = self._rings[slot] = Level(self.shift - SLOT_BITS, tail_max)
+            shift = self.shift - slot_bits(self._slots)
+            ring = self._rings[slot] = Level(shift, tail_max, self._slots)
         ring.place(*unpacked(self._tails.pop(slot)))

@@ -1,4 +1,6 @@
-"""A hierarchical timing wheel of packed timers: 1 ms ticks, 8 levels of 256 slots, no clock.
+"""A hierarchical timing wheel of packed timers: 1 ms ticks and no clock.
+
+By default it has 8 levels of 256 slots, as described here. Fewer slots give more levels.
 
 Write a time as eight bytes. A timer waits at the level of the highest byte in which its due time
 differs from the wheel's time, in the slot named by that byte of its due time:
@@ -31,7 +33,7 @@ from typing import TYPE_CHECKING, Final
 
 import numpy as np
 
-from chronosdb.sched.level import SLOT_BITS, SLOTS, TIMER_BYTES, Level, unpacked
+from chronosdb.sched.level import SLOTS, TIMER_BYTES, Level, slot_bits, unpacked
 from chronosdb.sched.ready import ReadyQueue
 
 if TYPE_CHECKING:
@@ -41,13 +43,11 @@ if TYPE_CHECKING:
 
     from chronosdb.sched.ready import Timers
 
-LEVELS: Final = 8
 TIME_MAX_MS: Final = (1 << 63) - 1
 #: Timers moved in one step: about a millisecond of work.
 TAIL_MAX: Final = 1 << 14
 
 _TIMER: Final = struct.Struct("=qq")
-_LEVEL_FLOORS: Final = np.array([1 << SLOT_BITS * n for n in range(1, LEVELS)], dtype=np.int64)
 # Up to here a loop in Python is faster than numpy's fixed cost per call.
 _FEW: Final = 8
 
@@ -58,17 +58,20 @@ class Wheel:
     Single timers cannot be removed: the caller ignores expired timers that are no longer pending.
     """
 
-    __slots__ = ("_held", "_levels", "_ready", "_time_ms")
+    __slots__ = ("_bits", "_floors", "_held", "_levels", "_ready", "_slots", "_time_ms")
 
-    def __init__(self, now_ms: int, *, tail_max: int = TAIL_MAX) -> None:
-        """Create an empty timing wheel whose time is `now_ms`.
+    def __init__(self, now_ms: int, *, slots: int = SLOTS, tail_max: int = TAIL_MAX) -> None:
+        """Create an empty timing wheel whose time is `now_ms`, with `slots` slots per level.
 
         A slot with more than about `tail_max` timers is subdivided, so that no step moves too many.
         """
         assert 0 <= now_ms <= TIME_MAX_MS
         # Invariant: never decreases. Timers at the levels are due after it, ready ones are not.
         self._time_ms = now_ms
-        self._levels = [Level(SLOT_BITS * n, tail_max) for n in range(LEVELS)]
+        self._slots, self._bits = slots, slot_bits(slots)
+        shifts = range(0, TIME_MAX_MS.bit_length(), self._bits)
+        self._levels = [Level(shift, tail_max, slots) for shift in shifts]
+        self._floors = np.array([1 << shift for shift in shifts[1:]], dtype=np.int64)
         # Invariant: the number of timers at all levels together.
         self._held = 0
         self._ready = ReadyQueue()
@@ -112,7 +115,7 @@ class Wheel:
         """Return when to call `expire` next, or None if the wheel is empty.
 
         The result is never after the next due time. It is earlier when timers must first cascade to
-        a finer level, which happens at most seven times between two due times.
+        a finer level, which happens at most once per level between two due times.
         """
         slot = self._first_slot()
         ready_ms = self._ready.next_due_ms()
@@ -166,8 +169,8 @@ class Wheel:
             if due <= self._time_ms:
                 late.append((due, key))
                 continue
-            level = self._levels[((due ^ self._time_ms).bit_length() - 1) // SLOT_BITS]
-            level.append((due >> level.shift) % SLOTS, _TIMER.pack(due, key))
+            level = self._levels[((due ^ self._time_ms).bit_length() - 1) // self._bits]
+            level.append((due >> level.shift) % self._slots, _TIMER.pack(due, key))
             self._held += 1
         if late:
             self._ready.push(*np.array(late, dtype=np.int64).T)
@@ -183,12 +186,12 @@ class Wheel:
     def _place(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         """Put each timer that is not due yet into the wheel level that covers its due time."""
         self._held += len(due_ms)
-        number = np.searchsorted(_LEVEL_FLOORS, due_ms ^ self._time_ms, side="right")
+        number = np.searchsorted(self._floors, due_ms ^ self._time_ms, side="right")
         for level, count in zip(self._levels, np.bincount(number).tolist(), strict=False):
             if count == len(due_ms):
                 level.place(due_ms, keys)
             elif count:
-                here = number == level.shift // SLOT_BITS
+                here = number == level.shift // self._bits
                 level.place(due_ms[here], keys[here])
 
     def _turn(self, now_ms: int, wanted: int) -> None:
@@ -224,7 +227,7 @@ class Wheel:
         self._time_ms = start_ms
         tails = [tail]
         while ring is not None:
-            number = ring.shift // SLOT_BITS
+            number = ring.shift // self._bits
             assert not self._levels[number], "the slot was not the first in time"
             self._levels[number] = ring
             # The ring's slot 0 also begins now, so it cascades further.
@@ -255,5 +258,5 @@ class Wheel:
 
     def _ring_start_ms(self, level: Level) -> int:
         """Return the time at which the current rotation of one level of the timing wheel began."""
-        ring_bits = level.shift + SLOT_BITS
+        ring_bits = level.shift + self._bits
         return self._time_ms >> ring_bits << ring_bits

@@ -63,6 +63,8 @@ OTHER = {
     "checkpoint_bytes": "128KiB",
     "checkpoint_interval": "5m",
     "record_cache": "0",
+    "tick": "10ms",
+    "wheel_size": "64",
     "memory_budget": "1GiB",
     "views_write_buffer": "64KiB",
     "max_connections": "10",
@@ -246,6 +248,10 @@ def test_a_bad_flag_is_refused_by_name(argv: list[str], says: str) -> None:
 )
 def test_a_bad_file_is_refused_by_name(text: str, says: str) -> None:
     assert says in problem("--config", "node.toml", node=text)
+
+
+def test_wheel_size_must_be_a_power_of_two() -> None:
+    assert "power of two" in problem("--wheel-size", "100")
 
 
 def test_a_missing_file_is_refused() -> None:

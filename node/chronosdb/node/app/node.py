@@ -391,6 +391,7 @@ def _partition_defaults(config: Config) -> PartitionDefaults:
         commit=CommitOptions(
             fsync=config.fsync,
             fsync_interval_ms=config.fsync_interval_ms,
+            tick_ms=config.tick_ms,
             checkpoint_bytes=config.checkpoint_bytes,
             checkpoint_interval_ms=config.checkpoint_interval_ms,
             dedup_window_ms=config.dedup_window_ms,
@@ -408,5 +409,6 @@ def _partition_defaults(config: Config) -> PartitionDefaults:
         retention=RetentionLimits(config.retention_ms, config.retention_bytes),
         cache_bytes=config.record_cache_bytes,
         timer_bytes=config.memory_budget_bytes,
+        wheel_size=config.wheel_size,
         replication=config.replication,
     )

@@ -33,6 +33,7 @@ class PartitionDefaults:
     retention: RetentionLimits
     cache_bytes: int
     timer_bytes: int
+    wheel_size: int
     #: Default replication factor; 0 derives it from the cluster size.
     replication: int = 0
 
@@ -47,7 +48,7 @@ class PartitionOpener:
         self._data_dir = data_dir
         self._views = views
         self._reads = ReadResources(defaults.cache_bytes)
-        self._timer_memory = TimerMemory(defaults.timer_bytes)
+        self._timer_memory = TimerMemory(defaults.timer_bytes, wheel_size=defaults.wheel_size)
         self.node_counters = NodeCounters()
         self.defaults = defaults
         #: Called with deliveries that exhausted their attempts. Set before opening a partition.

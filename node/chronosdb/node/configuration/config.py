@@ -276,6 +276,22 @@ class Config:
         key="record_cache",
         high="1TiB",
     )
+    tick_ms: int = setting(
+        "1ms",
+        DURATION,
+        "Timer resolution. Events that come due within one tick share an fsync, so a coarser tick "
+        "means fewer fsyncs. Events fire up to one tick late, and never early.",
+        low="1ms",
+        high="1m",
+    )
+    wheel_size: int = setting(
+        "256",
+        INTEGER,
+        "Slots per level of the timing wheel, a power of two. With more slots, timers move between "
+        "levels less often, but in smaller batches. Does not affect when events fire.",
+        low="16",
+        high="4096",
+    )
     memory_budget_bytes: int = setting(
         "64MiB",
         SIZE,
@@ -561,6 +577,8 @@ def contradictions(config: Config) -> Iterator[str]:
     yield from _kafka_problems(config)
     yield from _duration_problems(config)
     yield from _membership_problems(config)
+    if config.wheel_size.bit_count() != 1:
+        yield f"wheel_size ({config.wheel_size}) must be a power of two, such as 64, 256 or 1024"
     if config.workers > 1:
         yield from _worker_problems(config)
     if config.in_cluster:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.views.filter_memory import FilterMemory
-from chronosdb.sched.level import TIMER_BYTES
+from chronosdb.sched.level import SLOTS, TIMER_BYTES
 
 #: A smaller wheel would be refilled constantly.
 _MIN_TIMERS: Final = 4
@@ -14,7 +14,15 @@ _MIN_TIMERS: Final = 4
 class TimerMemory:
     """Limits the number of timers that each partition keeps in memory."""
 
-    def __init__(self, nbytes: int = 64 * 1024 * 1024, filters: FilterMemory | None = None) -> None:
+    def __init__(
+        self,
+        nbytes: int = 64 * 1024 * 1024,
+        filters: FilterMemory | None = None,
+        *,
+        wheel_size: int = SLOTS,
+    ) -> None:
+        #: The number of slots in each level of a wheel.
+        self.wheel_size = wheel_size
         #: The separate budget of the same partitions' dedup filters.
         self.filters = filters or FilterMemory()
         self._nbytes = nbytes

@@ -68,7 +68,7 @@ class Timers:
         self._saving_ended: dict[int, int] = {}
         #: Invariant: holds every placed, pending timer due before `_horizon_ms`. Those timers are
         #: also in `_slices`.
-        self.wheel = Wheel(self._started_ms)
+        self.wheel = Wheel(self._started_ms, slots=self._memory.wheel_size)
         #: None means that every pending timer is in the wheel.
         self._horizon_ms: int | None = None
         self._slices.clear()
@@ -400,7 +400,7 @@ class Timers:
         oversized wheel is therefore replaced with an empty one, to be refilled later.
         """
         if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
-            self.wheel = Wheel(now_ms)
+            self.wheel = Wheel(now_ms, slots=self._memory.wheel_size)
             self._horizon_ms = BEGINNING_MS
 
     def _load_at_once(self) -> None:
