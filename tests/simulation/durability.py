@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import io
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, final
+from typing import Any, NamedTuple, final
 
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.testing.memory_disk import MemoryDisk
@@ -17,6 +17,14 @@ from tests.proof.history import Outcome, Recorder, read_history
 
 #: (partition, offset) or (partition, position).
 _Place = tuple[int, int]
+
+
+class Promised(NamedTuple):
+    """The events that had been acknowledged and delivered at one moment."""
+
+    topic: str
+    acked: dict[_Place, str]
+    delivered: dict[_Place, int]
 
 
 @final
@@ -31,6 +39,10 @@ class DurabilityRecorder(Recorder):
         #: The offset of each delivered event, by position.
         self.delivered: dict[_Place, int] = {}
         self._publishing: dict[int, list[str]] = {}
+
+    def promised(self) -> Promised:
+        """Return a snapshot of the events acknowledged and delivered so far."""
+        return Promised(self.topic, dict(self.acked), dict(self.delivered))
 
     def call(self, proc: str, f: str, args: dict[str, Any]) -> int:
         n = super().call(proc, f, args)
@@ -54,7 +66,7 @@ class DurabilityRecorder(Recorder):
             self.delivered.update(zip(places, seen["offset"], strict=True))
 
 
-def lost(known: DurabilityRecorder, disks: Sequence[MemoryDisk], *, copies: int) -> list[str]:
+def lost(known: Promised, disks: Sequence[MemoryDisk], *, copies: int) -> list[str]:
     """Describe each acknowledged or delivered event that is on fewer than `copies` disks."""
     held = [_Held(log) for log in _logs(disks, known.topic)]
     return [

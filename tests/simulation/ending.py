@@ -26,6 +26,10 @@ _CATCH_UP_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.25
 #: Time allowed for a due event to fire when there are no faults.
 _FIRED_S: Final = 1.0
+#: The allowance for a periodic fsync that is due: timer rounding, and the disk calls of the write
+#: in progress and of the fsync itself.
+_ROUNDING_S: Final = 0.005
+_SYNC_CALLS: Final = 6
 #: The final latency check: the number of events, their spread, and the allowed lateness.
 _EVENTS: Final = 8
 _SPREAD_MS: Final = 2_000
@@ -78,9 +82,19 @@ class Ending:
             if world.swarm.thorough:
                 await self._check_latency(db)
                 await self._drain(db)
-        world.check_survival()
         groups = [name for name, _, _ in world.swarm.groups]
         world.recorder.saw("drained", {"topic": TOPIC, "groups": groups})
+        await self._check_durability()
+
+    async def _check_durability(self) -> None:
+        """Require the events acked so far to be synced: now, or within a periodic fsync interval."""
+        world = self._world
+        promised = world.recorder.promised()
+        if world.syncs_later:
+            world.check_survival(synced=False)
+            interval_s = world.swarm.settings["fsync_interval_ms"] / 1000
+            await trio.sleep(interval_s + _ROUNDING_S + _SYNC_CALLS * world.swarm.disk_s)
+        world.check_survival(promised)
 
     async def rebuild_views(self) -> None:
         """Check that rebuilding the views changes neither pending events nor group progress."""

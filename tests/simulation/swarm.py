@@ -158,6 +158,9 @@ def _long(seed: int, nodes: int) -> Swarm:
     more = Random(f"{seed} more")
     # Keep a few timers in memory, a few seconds' worth, or all of them.
     settings["memory_budget_bytes"] = Random(f"{seed} wheel").choice((64, 512, 4096, 64 << 20))
+    timing = Random(f"{seed} tick")
+    settings["tick_ms"] = timing.choice((1, 1, 7, 100))
+    settings["wheel_size"] = timing.choice((16, 128, 256, 4096))
     if more.random() < 0.15 and nodes == 1:
         settings |= {"fsync": "periodic", "fsync_interval_ms": more.choice((5, 200, 2_000))}
     topic, operated_s, hasty = _topic(more), 0.0, 0.0

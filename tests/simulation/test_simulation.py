@@ -55,3 +55,9 @@ def test_a_run_is_the_same_in_another_process() -> None:
 def test_a_keyed_group_keeps_each_key_in_order(nodes: int) -> None:
     assert swarm(6, nodes, 10).groups == (("g0", "keyed", 3),)
     assert run(6, trouble_s=10, nodes=nodes).violations == ()
+
+
+@pytest.mark.slow
+def test_a_run_that_ends_between_periodic_fsyncs_loses_nothing() -> None:
+    assert swarm(108, 1, 10).settings["fsync_interval_ms"] == 2000
+    assert run(108, trouble_s=10).violations == ()

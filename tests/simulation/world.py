@@ -22,7 +22,7 @@ from chronosdb.testing.random_source import Random
 from chronosdb.wire.errors import ChronosError
 from tests.proof.recorded import Recorded
 from tests.simulation.computer import Computer, RepairRegion
-from tests.simulation.durability import DurabilityRecorder, lost
+from tests.simulation.durability import DurabilityRecorder, Promised, lost
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.network import Network
 from tests.simulation.swarm import Swarm
@@ -127,17 +127,18 @@ class World:
         """Extend the final wait to cover retries and occurrences scheduled by a fast clock."""
         self.soon_until_ms = max(self.soon_until_ms, computer.now_ms + self.swarm.lead_ms)
 
-    def check_survival(self, *, synced: bool = True) -> None:
+    def check_survival(self, promised: Promised | None = None, *, synced: bool = True) -> None:
         """Check that acknowledged and delivered events would survive a worst-case power cut.
 
-        If `synced` is false, data in the page cache also counts as stored.
+        If `synced` is false, data in the page cache also counts as stored. `promised` limits the
+        check to an earlier snapshot of the events.
         """
         disks = [computer.disk for computer in self.computers]
         left = [
             disk.copy() if synced else disk.survivor(range(disk.pending_names), _as_cached)
             for disk in disks
         ]
-        for text in lost(self.recorder, left, copies=self.copies):
+        for text in lost(promised or self.recorder.promised(), left, copies=self.copies):
             self.violation(text)
 
     def violation(self, text: str) -> None:
