@@ -25,7 +25,7 @@ OFFSET_MAX: Final = (1 << 63) - 1
 _HEADER: Final = struct.Struct("<BI")
 # Overhead per bitmap container: its header and tree node.
 _CONTAINER_BYTES: Final = 64
-# Up to this many offsets are added or removed one by one. A bitmap operation traverses the whole
+# Up to this many offsets are handled one by one. A bitmap operation traverses the whole
 # set, which takes milliseconds when it is spread sparsely over billions of offsets.
 _FEW: Final = 64
 
@@ -104,6 +104,8 @@ class PendingSet:
 
     def filter(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_] | None:
         """Return a mask of the `offsets` that are in the set, or None if all of them are."""
+        if len(offsets) <= _FEW and all(map(self._bitmap.__contains__, _unsigned(offsets))):
+            return None
         requested = _bitmap_of(offsets)
         found = self._bitmap & requested
         if len(found) == len(requested):

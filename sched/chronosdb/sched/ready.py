@@ -87,6 +87,8 @@ class ReadyQueue:
 
     def pop(self, now_ms: int, limit: int) -> Timers:
         """Take the first `limit` timers with `due_ms <= now_ms`, in order."""
+        if not self._runs:
+            return EMPTY, EMPTY
         counts = [min(run.count_due(now_ms), limit) for run in self._runs]
         if not any(counts):
             return EMPTY, EMPTY

@@ -49,7 +49,7 @@ TAIL_MAX: Final = 1 << 14
 
 _TIMER: Final = struct.Struct("=qq")
 # Up to here a loop in Python is faster than numpy's fixed cost per call.
-_FEW: Final = 8
+_FEW: Final = 64
 
 
 class Wheel:

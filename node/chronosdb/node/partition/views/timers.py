@@ -174,6 +174,9 @@ class Timers:
         assert not self._incoming
         self._keep_share(now_ms)
         taken = [Due(*self.wheel.expire(now_ms, limit))]
+        if not taken[0].size and not self._is_past_horizon(now_ms):
+            self._taken_ms = None
+            return taken[0]
         while (left := limit - sum(due.size for due in taken)) and self._is_past_horizon(now_ms):
             self._load_at_once()
             taken.append(Due(*self.wheel.expire(now_ms, left)))
