@@ -1,4 +1,4 @@
-"""Batches of exactly one event, which are read without the fixed cost of columnar decoding."""
+"""Batches of exactly one event, encoded and read without the fixed cost of handling columns."""
 
 from __future__ import annotations
 
@@ -9,13 +9,13 @@ from typing import ClassVar, Final
 
 from msgspec import Struct
 
-from chronosdb.wire.batch import NOW, RELATIVE, EventBatch
-from chronosdb.wire.limits import MAX_KEY_BYTES, MAX_MESSAGE_ID_BYTES, MAX_META_BYTES, MAX_TIME_MS
+from chronosdb.wire.batch import NOW, RELATIVE, EventBatch, Row, encode_batch
+from chronosdb.wire.limits import MAX_KEY_BYTES, MAX_MESSAGE_ID_BYTES, MAX_TIME_MS
 
 #: The count and the fixed columns of a batch of one event.
 _HEAD: Final = struct.Struct("<IqIIHBB")
 _HEAD_BYTES: Final = _HEAD.size
-#: Larger batches gain little from this module. The payload limit is above this size.
+#: Larger batches gain little from this module. The payload and meta limits are above this size.
 _MAX_BYTES: Final = 16 * 1024
 
 
@@ -30,6 +30,15 @@ class SingleEvent(Struct, frozen=True, gc=False):
     body: bytes
 
 
+def encode_single(row: Row) -> bytes:
+    """Encode a batch of one event. The result equals `encode_batch([row])`."""
+    message_id, due_ms, key, meta, payload, flags, expires_ms = row
+    if expires_ms is not None or flags > RELATIVE:
+        return encode_batch([row])
+    head = _HEAD.pack(1, due_ms, len(payload), len(meta), len(key), len(message_id), flags)
+    return b"".join((head, message_id, key, meta, payload))
+
+
 def single_event(blob: bytes | memoryview) -> SingleEvent | None:
     """Parse a valid batch of one small event without an expiry; return None for anything else."""
     size = len(blob)
@@ -39,12 +48,7 @@ def single_event(blob: bytes | memoryview) -> SingleEvent | None:
     body_at = _HEAD_BYTES + id_len
     if count != 1 or flags > RELATIVE or body_at + key_len + meta_len + payload_len != size:
         return None
-    if (
-        not 0 < id_len <= MAX_MESSAGE_ID_BYTES
-        or key_len > MAX_KEY_BYTES
-        or meta_len > MAX_META_BYTES
-        or due_ms > MAX_TIME_MS
-    ):
+    if not 0 < id_len <= MAX_MESSAGE_ID_BYTES or key_len > MAX_KEY_BYTES or due_ms > MAX_TIME_MS:
         return None
     blob = bytes(blob)
     return SingleEvent(blob, head, blob[_HEAD_BYTES:body_at], blob[body_at:])

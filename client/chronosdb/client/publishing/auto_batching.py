@@ -9,17 +9,17 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from functools import partial
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, cast
 
 import anyio
 from anyio.abc import TaskGroup
 
+from chronosdb.client.meta import encode_meta
 from chronosdb.client.network.cluster import Cluster, SentRequest
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import (
     FRAME_BYTES,
     FRAME_EVENTS,
-    Columns,
     columns_of,
     picked,
 )
@@ -28,9 +28,11 @@ from chronosdb.client.publishing.outcomes import Outcome, publish_each
 from chronosdb.client.publishing.publisher import results
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
-from chronosdb.wire import Event
+from chronosdb.wire import Event, Row
 from chronosdb.wire import messages as m
+from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.single import encode_single
 
 #: Roughly how long events wait behind an earlier frame, whose leader may have failed.
 _MAX_WAIT_S: Final = 0.01
@@ -56,7 +58,6 @@ class _Frame:
 
     __slots__ = (
         "cancelled",
-        "columns",
         "done",
         "events",
         "nbytes",
@@ -74,7 +75,6 @@ class _Frame:
         self.nbytes = 0
         #: True until the frame is full or has been encoded.
         self.open = True
-        self.columns: Columns | None = None
         #: The first attempt, once it has been queued.
         self.sent_request: SentRequest | None = None
         self.outcomes: Sequence[Outcome] = ()
@@ -184,14 +184,16 @@ class AutoBatcher:
         """
         frame.open = False
         (topic, partition), partitions, acks = frame.to
-        frame.columns = columns = columns_of(frame.events, self._ids)
         frame.sent = range(len(frame.events))
         if frame.cancelled:
             frame.sent = [i for i in frame.sent if id(frame.events[i]) not in frame.cancelled]
             if not frame.sent:
                 raise InvalidArgument("all publishes in this batch were cancelled")
-        batch = memoryview(columns.encode(frame.sent))
-        return m.Publish(request, topic, partition, batch, acks, partitions)
+        if len(frame.events) == 1:
+            batch = encode_single(_row_of(frame.events[0]))
+        else:
+            batch = columns_of(frame.events, self._ids).encode(frame.sent)
+        return m.Publish(request, topic, partition, memoryview(batch), acks, partitions)
 
     def _on_response(self, frame: _Frame, response: m.Answer) -> None:
         if frame not in self._in_flight:
@@ -259,9 +261,22 @@ class AutoBatcher:
         return await self._finish(frame)
 
 
+def _row_of(event: Event) -> Row:
+    assert event.message_id is not None
+    due_ms = event.schedule_ts
+    return Row(
+        event.message_id.encode(),
+        NOW if due_ms is None else due_ms,
+        event.key or b"",
+        encode_meta(event.meta),
+        event.payload,
+        RELATIVE if event.relative or due_ms is None else 0,
+        event.expires_ts,
+    )
+
+
 def _results(frame: _Frame, response: m.Published) -> list[PublishResult]:
-    assert frame.columns is not None, "received a response to an unsent frame"
-    names = picked(frame.columns.message_ids, frame.sent)
+    names = cast("list[str]", [event.message_id for event in picked(frame.events, frame.sent)])
     found = results(names, frame.to.partition.number, response)
     if len(found) == len(frame.events):
         return found
