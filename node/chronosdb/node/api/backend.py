@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.events import Forwarder
+from chronosdb.node.api.pages import Pages
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.backup.exporter import Exporter
@@ -17,6 +18,8 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.letter_retry import LetterRetrier
+from chronosdb.node.groups.pull_server import PullServer
+from chronosdb.node.groups.puller import Puller
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.stats import Stats
@@ -46,6 +49,9 @@ class Backend:
     coordinator: Coordinator
     offsets: OffsetStore
     letters: LetterRetrier
+    pages: Pages
+    puller: Puller
+    pull_server: PullServer
     schedules: Schedules
     stats: Stats
     timelines: Timelines

@@ -16,14 +16,15 @@ from chronosdb.node.api.access import (
     Resource,
 )
 from chronosdb.node.api.backend import Backend
-from chronosdb.node.groups.redrive import Redrive
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.peers.stateless_messages import PageRequest
 from chronosdb.node.replay.streams import Replays
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
 T = TypeVar("T")
+A = TypeVar("A", bound=m.Message)
 
 #: A completion callback.
 Done: TypeAlias = Callable[[T | ChronosError], None]
@@ -63,7 +64,6 @@ class BaseSession:
         self.forwards = False
         self._backend = backend
         self._broker = backend.broker
-        self._redrive = Redrive(backend.broker, backend.consumers)
         self._sink = sink
         #: Invariant: each subscription has joined its group or is about to.
         self._subscriptions: dict[int, Subscription] = {}
@@ -101,6 +101,9 @@ class BaseSession:
         if self._broker.unopened(topic, index):
             await self._open(topic, index)
         return self._broker.partition(topic, index, expected_count)
+
+    async def _page(self, request: PageRequest, response: type[A]) -> A:
+        return await self._backend.pages.run(request, response, forward=self.forwards)
 
     def _member(self, subscription: int) -> Subscription:
         member = self._subscriptions.get(subscription)

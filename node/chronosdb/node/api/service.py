@@ -8,7 +8,8 @@ open a partition on first use, so awaiting them in turn preserves request order 
 Each either raises, or later calls its `done` callback once with the result or error.
 
 `publish`, `get`, `cancel` and `reschedule` work on any node. Other operations on a partition
-raise `NotLeader` unless this node leads the partition. An optional `partitions` argument is the
+raise `NotLeader` unless this node leads it, or `Session.forwards` applies.
+An optional `partitions` argument is the
 partition count that the caller routed with: a mismatch raises `NotFound`, and 0 skips the check.
 """
 
@@ -34,6 +35,7 @@ from chronosdb.node.api.operations.kafka_groups import KafkaGroupOperations
 from chronosdb.node.api.operations.positions import PositionOperations
 from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
+from chronosdb.node.api.operations.stateless import StatelessOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
 from chronosdb.node.api.operations.transactions import TransactionOperations
@@ -46,6 +48,7 @@ class Session(
     SubscriptionOperations,
     TransactionOperations,
     ReplayOperations,
+    StatelessOperations,
     PositionOperations,
     TopicOperations,
     GroupOperations,
@@ -68,11 +71,12 @@ class Service:
         self.policy = LoginRequired() if self.requires_login else Policy()
 
     async def run(self) -> None:
-        """Apply revocations to open sessions and running schedules until cancelled."""
-        if self._authenticator is not None:
-            async with trio.open_nursery() as nursery:
+        """Apply revocations to sessions and schedules, and remove idle pullers, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            if self._authenticator is not None:
                 nursery.start_soon(self._authenticator.run)
                 nursery.start_soon(self._backend.schedule_owners.run)
+            await self._backend.pull_server.run()
 
     def metrics(self) -> list[Metric]:
         """Return the metrics of authentication, if the node requires it."""

@@ -15,6 +15,7 @@ from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.events import Forwarder
+from chronosdb.node.api.pages import Pages
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.transactions import Transactions
@@ -45,6 +46,9 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.letter_retry import LetterRetrier
+from chronosdb.node.groups.pull_server import PullServer
+from chronosdb.node.groups.puller import Puller
+from chronosdb.node.groups.redrive import Redrive
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
@@ -308,6 +312,9 @@ class Node:
             coordinator,
             OffsetStore(broker, metadata, fanout, consumers, coordinator),
             LetterRetrier(broker, consumers, metadata, fanout),
+            Pages(broker, Redrive(broker, consumers), metadata, fanout),
+            Puller(broker, metadata, fanout, env.random),
+            PullServer(broker, consumers, fanout),
             schedules,
             Stats(env, broker, details, server.traffic),
             Timelines(broker, metadata, fanout, env.clock.now_ms),

@@ -252,6 +252,13 @@ class Dispatcher:
         group = self._groups.get(name)
         return 0 if group is None else group.queue.in_flight(member.id)
 
+    def has_work(self, name: str) -> bool:
+        """Tell whether a group has an event that a member with credit would be sent."""
+        group = self._groups.get(name)
+        if group is None or group.letter_bytes >= _LETTER_BYTES_MAX or not self.may_send():
+            return False
+        return group.queue.has_work(self._committer.end_position, self._env.clock.now_ms())
+
     def set_members(self, name: str, members: Sequence[Member], *, joined: bool) -> None:
         """Set the consumers that receive a group's events from this partition.
 

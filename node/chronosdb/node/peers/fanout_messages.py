@@ -11,6 +11,7 @@ from typing import Annotated, Final, TypeAlias, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
+from chronosdb.node.peers.stateless_messages import StatelessRequest, StatelessResponse
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC, MAX_TIME_MS
@@ -296,6 +297,7 @@ PeerRequest: TypeAlias = (
     | ReportTimeline  # Needs feature level 1.
     | GetKafkaAddress  # Needs feature level 1.
     | RetryLetters
+    | StatelessRequest
     | WriteOffsets  # Needs feature level 1.
     | ReadOffsets  # Needs feature level 1.
 )
@@ -315,6 +317,7 @@ PeerResponse: TypeAlias = (
     | m.Committed
     | EffectsApplied
     | NodeReading
+    | StatelessResponse
     | OffsetsReply
     | TimelineReport
     | KafkaAddress

@@ -14,11 +14,9 @@ from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import (
     on_topic,
 )
-from chronosdb.node.partition import pending
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
-from chronosdb.node.runtime.future import await_callback
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
@@ -192,17 +190,18 @@ class EventOperations(BaseSession):
 
         To continue, pass the page's `next` field as the `after` argument.
         """
-        leader = await self._partition(topic, partition)
-        page = await pending.page(leader, pending.Range(start_ms, end_ms, key), after, limit)
-        return await events.read_page(leader, page, page_bytes)
+        request = m.ListPending(
+            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, page_bytes
+        )
+        return await self._page(request, m.PendingPage)
 
     @operation(Action.READ, on_topic, m.CountPending)
     async def count_pending(
         self, topic: str, partition: int, *, start_ms: int, end_ms: int, key: bytes | None = None
     ) -> int:
         """Count the pending events due in [start_ms, end_ms)."""
-        leader = await self._partition(topic, partition)
-        return await pending.count(leader, pending.Range(start_ms, end_ms, key))
+        request = m.CountPending(NO_REQUEST, topic, partition, start_ms, end_ms, key)
+        return (await self._page(request, m.Counted)).count
 
     @operation(Action.CHANGE, on_topic, m.CancelWhere, audited=True)
     async def cancel_where(
@@ -218,13 +217,10 @@ class EventOperations(BaseSession):
         dry_run: bool = False,
     ) -> m.CancelledWhere:
         """Cancel up to `limit` pending events due in [start_ms, end_ms)."""
-        leader = await self._partition(topic, partition)
-        page = await pending.page(leader, pending.Range(start_ms, end_ms, key), after, limit)
-        count = page.rows.size
-        if count and not dry_run:
-            offsets, due_ms = page.rows.offsets.tolist(), range(start_ms, end_ms)
-            count = await await_callback(partial(leader.cancel_many, offsets, due_ms))
-        return m.CancelledWhere(NO_REQUEST, count, page.next)
+        request = m.CancelWhere(
+            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run
+        )
+        return await self._page(request, m.CancelledWhere)
 
     def _submit(
         self,

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import Final
-
 from chronosdb.node.api.access import (
     Action,
     Kind,
@@ -16,15 +14,10 @@ from chronosdb.node.api.resources import (
     on_group,
     on_topic,
 )
-from chronosdb.node.partition.runs import decode_runs
-from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.dead_letters import LetterRange
-
-#: A redriven dead letter counts as acked, because its event is back in the source topic.
-_SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason.PURGED}
 
 
 def _on_dead_letters(_: object, topic: str, **_kwargs: object) -> Resource:
@@ -75,8 +68,8 @@ class GroupOperations(BaseSession):
 
         The page starts at `position`, an index in the partition's delivery order.
         """
-        await self._open(topic, partition)
-        return await self._redrive.page(NO_REQUEST, topic, partition, position, limit)
+        request = m.ListDeadLetters(NO_REQUEST, topic, partition, position, limit)
+        return await self._page(request, m.DeadLettersPage)
 
     @operation(Action.CHANGE, on_topic, m.SettleDeadLetters, audited=True)
     async def settle_dead_letters(
@@ -86,8 +79,7 @@ class GroupOperations(BaseSession):
 
         `outcome` is "redriven" if the caller has republished them, or "purged" to discard them.
         """
-        await self._open(topic, partition)
-        await self._redrive.settle(topic, partition, decode_runs(runs), _SETTLE_REASONS[outcome])
+        await self._page(m.SettleDeadLetters(NO_REQUEST, topic, partition, runs, outcome), m.Done)
 
     @operation(
         Action.CHANGE, _on_dead_letters, m.RetryDeadLetters, _publishing_to_source, audited=True

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 from chronosdb.node.api.access import (
     Action,
 )
@@ -33,6 +35,8 @@ class TopicOperations(BaseSession):
     @operation(Action.DESCRIBE, on_named_topic, m.DescribeTopic)
     async def describe_topic(self, name: str) -> m.TopicReply:
         """Return a topic's settings and partition leaders."""
+        if self.forwards:  # The client may just have created the topic through another node.
+            await self._broker.lookup(partial(self._broker.topic, name))
         return self._topic_reply(self._broker.topic(name))
 
     @operation(Action.ADMINISTER, on_named_topic, m.CreateTopic)

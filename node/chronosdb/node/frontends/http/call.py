@@ -38,9 +38,9 @@ class Call:
         """Whether the request may start more work."""
         return trio.current_time() < self._finish_at_s
 
-    def require(self, action: Action, topic: str) -> None:
+    def require(self, action: Action, topic: str, group: str = "") -> None:
         """Check a permission before any work, so that an error names the grant that is needed."""
-        need = Permission(action, Resource(Kind.TOPIC, topic))
+        need = Permission(action, Resource(Kind.GROUP if group else Kind.TOPIC, topic, group))
         self.session.policy.authorize(self.session.principal, self._name, (need,))
 
     async def partitions(self, action: Action, topic: str) -> range:

@@ -49,7 +49,8 @@ class Chunk(Generic[Place, T]):
 
 def share(limit: int, partitions: Sequence[int]) -> tuple[int, int]:
     """Return how many rows and bytes to read from one partition at a time."""
-    return min(limit, limit // len(partitions) + 8), _PAGE_BYTES // len(partitions)
+    # A read may exceed its bytes by one event, and must still fit into a peer frame.
+    return min(limit, limit // len(partitions) + 8), _PAGE_BYTES // max(2, len(partitions))
 
 
 class Listing(Generic[Place]):

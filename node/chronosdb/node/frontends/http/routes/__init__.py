@@ -4,14 +4,27 @@ from typing import Final
 
 from chronosdb.node.frontends.http.routes import (
     cluster,
+    consuming,
     dead_letters,
     events,
     groups,
     pending,
     publishing,
+    replay,
     schedules,
     topics,
 )
 
-_MODULES: Final = (topics, publishing, events, pending, groups, dead_letters, schedules, cluster)
+_MODULES: Final = (
+    topics,
+    publishing,
+    events,
+    pending,
+    replay,
+    consuming,
+    groups,
+    dead_letters,
+    schedules,
+    cluster,
+)
 ENDPOINTS: Final = [endpoint for module in _MODULES for endpoint in module.routes.endpoints]

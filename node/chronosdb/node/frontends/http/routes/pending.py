@@ -16,17 +16,20 @@ from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     Affected,
     Cursor,
+    Duration,
     Event,
     EventPage,
     Limit,
     MaxPayload,
     Name,
     Output,
+    Time,
     TimeRange,
     column_fields,
     event_fields,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
+from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire.errors import (
     InvalidArgument,
@@ -36,6 +39,7 @@ from chronosdb.wire.messages.pending import Place
 routes: Final = Routes("Events")
 
 _LISTING: Final = Listing[Place](Place)
+_MOVES_PER_PAGE: Final = 256
 
 
 class PendingQuery(TimeRange):
@@ -55,6 +59,19 @@ class Selection(TimeRange):
     def __post_init__(self) -> None:
         if not (self.all or self.dry_run) and {self.start, self.end, self.raw_key()} == {None}:
             raise InvalidArgument('give start, end or key, or "all": true for every pending event')
+
+
+class Move(Selection):
+    """A selection of pending events, and their new due time as one of `at` and `after`."""
+
+    at: Time | None = None
+    after: Duration | None = None
+
+
+class Moved(Affected, kw_only=True):
+    """The result of a bulk reschedule. If `more` is true, repeat it with `schedule_ts` as `at`."""
+
+    schedule_ts: int
 
 
 class Count(Output):
@@ -109,6 +126,41 @@ async def cancel_events(call: Call, topic: Name, body: Selection) -> Affected:
         return done.next
 
     result.more = await _change_pages(call, topic, cancel)
+    return result
+
+
+@routes.post("/topics/{topic}/reschedule")
+async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
+    """Move the matching pending events to one time. With `dry_run`, only count them.
+
+    An event is `skipped` if that time is past its expiry or the topic's `max_delay_ms`.
+    """
+    due = new_due_ms(body.at, body.after, now_ms := call.now_ms())
+    result = Moved(schedule_ts=now_ms if due is None else due)
+    if body.dry_run:
+        counted = await cancel_events(call, topic, body)
+        result.count, result.more = counted.count, counted.more
+        return result
+
+    async def move(span: range, partition: int, after: Place | None) -> Place | None:
+        done = await call.session.reschedule_where(
+            topic,
+            partition,
+            start_ms=span.start,
+            end_ms=span.stop,
+            key=body.raw_key(),
+            after=after,
+            limit=_MOVES_PER_PAGE,
+            due_ms=result.schedule_ts,
+        )
+        result.count += done.count
+        result.skipped += done.skipped
+        return done.next
+
+    # Leave out the target time, where the moved events would be found again.
+    (start, end), target = body.bounds(now_ms), result.schedule_ts
+    for span in (range(start, min(end, target)), range(max(start, target + 1), end)):
+        result.more |= await _change_pages(call, topic, partial(move, span))
     return result
 
 

@@ -1,0 +1,76 @@
+"""Operations for clients that keep no connection to partition leaders. They work on any node."""
+
+from __future__ import annotations
+
+from chronosdb.node.api.access import Action, Kind, Resource
+from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.operation import operation
+from chronosdb.node.api.resources import on_topic
+from chronosdb.node.peers.stateless_messages import (
+    MAX_PULL_EVENTS,
+    MAX_WAIT_MS,
+    Lease,
+    Pull,
+    PullMode,
+    ReplayPage,
+    RescheduledWhere,
+    RescheduleWhere,
+    SettleLeases,
+    Verdict,
+)
+from chronosdb.wire import messages as m
+
+__all__ = [
+    "MAX_PULL_EVENTS",
+    "MAX_WAIT_MS",
+    "Lease",
+    "Pull",
+    "PullMode",
+    "SettleLeases",
+    "StatelessOperations",
+    "Verdict",
+]
+
+
+def _topic(_: object, request: m.Replay) -> Resource:
+    return Resource(Kind.TOPIC, request.topic)
+
+
+def _group(_: object, request: Pull | SettleLeases) -> Resource:
+    return Resource(Kind.GROUP, request.topic, request.group)
+
+
+class StatelessOperations(BaseSession):
+    """The `Session` methods that consume, replay and reschedule without a stream."""
+
+    @operation(Action.CONSUME, _group, Pull)
+    async def pull(self, request: Pull) -> list[m.Deliver]:
+        """Wait for a group's events and lease them. The leases outlive the session."""
+        return await self._backend.puller.pull(request)
+
+    @operation(Action.CONSUME, _group, SettleLeases)
+    async def settle_leases(self, request: SettleLeases) -> list[Lease]:
+        """Ack, nack or extend pulled events, and return the leases on which that had no effect."""
+        return await self._backend.puller.settle(request)
+
+    @operation(Action.READ, _topic, m.Replay)
+    async def read_replay(self, request: m.Replay) -> ReplayPage:
+        """Return about `request.credit` bytes of a replay that does not follow new events."""
+        return await self._backend.pages.run(request, ReplayPage, forward=True)
+
+    @operation(Action.CHANGE, on_topic, RescheduleWhere, audited=True)
+    async def reschedule_where(
+        self,
+        topic: str,
+        partition: int,
+        *,
+        start_ms: int,
+        end_ms: int,
+        key: bytes | None = None,
+        after: tuple[int, int] | None = None,
+        limit: int,
+        due_ms: int,
+    ) -> RescheduledWhere:
+        """Move up to `limit` pending events due in [start_ms, end_ms) to `due_ms`."""
+        request = RescheduleWhere(topic, partition, start_ms, end_ms, key, after, limit, due_ms)
+        return await self._backend.pages.run(request, RescheduledWhere, forward=True)

@@ -1,0 +1,188 @@
+"""Endpoints that pull events and then ack, nack or extend them, each on any node."""
+
+from __future__ import annotations
+
+import struct
+import zlib
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from collections import defaultdict
+from contextlib import suppress
+from typing import Annotated, Final
+
+from msgspec import Meta
+
+from chronosdb.client.arguments import span_ms
+from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.stateless import (
+    MAX_PULL_EVENTS,
+    MAX_WAIT_MS,
+    Lease,
+    Pull,
+    PullMode,
+    SettleLeases,
+    Verdict,
+)
+from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.node.frontends.http.endpoint import Routes
+from chronosdb.node.frontends.http.models import (
+    Duration,
+    Event,
+    Input,
+    Name,
+    Output,
+    Time,
+    column_fields,
+    event_fields,
+)
+from chronosdb.node.frontends.http.routes.groups import GROUP, group_position
+from chronosdb.wire import EventBatch, limits
+from chronosdb.wire.errors import (
+    InvalidArgument,
+    LeaseLost,
+)
+from chronosdb.wire.messages.base import Reason
+from chronosdb.wire.text import quoted
+
+routes: Final = Routes("Consuming")
+
+#: A receipt holds the partition and the fields of a `Lease`, followed by a checksum.
+_RECEIPT: Final = struct.Struct("<HqHq")
+
+
+class PullOptions(Input):
+    """The most events to lease, and how long to wait for the first (at most 60 s).
+
+    `mode` (default "shared") and `start` ("earliest", "latest" or a time) apply to a new group.
+    """
+
+    limit: Annotated[int, Meta(ge=1, le=MAX_PULL_EVENTS)] = 1
+    wait: Duration = 0
+    mode: PullMode | None = None
+    start: Time = "earliest"
+
+
+class Delivery(Event):
+    """A leased event. It is delivered again unless `receipt` is acked within `lease_ms`."""
+
+    receipt: str
+    attempt: int
+    position: int
+    lease_ms: int
+
+
+class Deliveries(Output):
+    """The leased events; none if the wait ended first."""
+
+    events: list[Delivery]
+
+
+class Receipts(Input):
+    """The receipts of pulled events."""
+
+    receipts: Annotated[list[str], Meta(max_length=MAX_PULL_EVENTS)]
+
+
+class Nack(Receipts):
+    """Failed deliveries. `delay` replaces the topic's backoff; `dead_letter` ends the retries."""
+
+    delay: Duration | None = None
+    reason: Reason = ""
+    dead_letter: bool = False
+
+
+class Extension(Receipts):
+    """Deliveries whose leases should last for at least `lease` from now."""
+
+    lease: Duration
+
+
+@routes.post(GROUP + "/pull", timeout_s=MAX_WAIT_MS / 1000 + 30)
+async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliveries:
+    """Lease due events, creating the group if necessary."""
+    start = group_position("start", body.start, call.now_ms())
+    wait_ms = span_ms("wait", body.wait, MAX_WAIT_MS)
+    request = Pull(topic, group, body.mode, start, body.limit, wait_ms)
+    events = []
+    for frame in await call.retry(call.session.pull, request):
+        batch, attempts = EventBatch(frame.batch), frame.attempts.cast("H")
+        for i, position in enumerate(frame.positions.cast("q")):
+            lease = Lease(position, attempts[i], frame.since_ms)
+            events.append(
+                Delivery(
+                    **event_fields(batch, i) | column_fields(frame, i),
+                    state="fired",
+                    partition=frame.partition,
+                    receipt=_receipt(topic, group, frame.partition, lease),
+                    attempt=lease.attempt,
+                    position=position,
+                    lease_ms=frame.lease_ms,
+                )
+            )
+    return Deliveries(events)
+
+
+@routes.post(GROUP + "/ack")
+async def ack(call: Call, topic: Name, group: Name, body: Receipts) -> None:
+    """Acknowledge events durably. A repeated or late ack succeeds too."""
+    await _settle(call, topic, group, body, "ack")
+
+
+@routes.post(GROUP + "/nack")
+async def nack(call: Call, topic: Name, group: Name, body: Nack) -> None:
+    """Report failed deliveries, so that the events are retried or become dead letters."""
+    ms = None if body.delay is None else span_ms("delay", body.delay, limits.MAX_DELAY_MS)
+    verdict: Verdict = "dead_letter" if body.dead_letter else "nack"
+    await _settle(call, topic, group, body, verdict, ms=ms, reason=body.reason)
+
+
+@routes.post(GROUP + "/extend")
+async def extend(call: Call, topic: Name, group: Name, body: Extension) -> None:
+    """Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts."""
+    ms = span_ms("lease", body.lease, limits.MAX_EXTEND_MS)
+    await _settle(call, topic, group, body, "extend", ms=ms)
+
+
+async def _settle(
+    call: Call,
+    topic: str,
+    group: str,
+    body: Receipts,
+    verdict: Verdict,
+    *,
+    ms: int | None = None,
+    reason: str = "",
+) -> None:
+    call.require(Action.CONSUME, topic, group)
+    leases = defaultdict[int, dict[Lease, str]](dict)
+    for receipt in body.receipts:
+        partition, lease = _parse(topic, group, receipt)
+        leases[partition][lease] = receipt
+    lost: list[str] = []
+
+    async def settle(index: int) -> None:
+        request = SettleLeases(topic, group, index, list(leases[index]), verdict, ms, reason)
+        ended = await call.retry(call.session.settle_leases, request)
+        lost.extend(leases[index][lease] for lease in ended)
+
+    await each(leases, settle)
+    if lost:
+        raise LeaseLost(
+            f"{len(lost)} of the leases ended earlier, by an ack, a nack, the ack timeout, a"
+            " failover or a group reset; the request was applied to the others",
+            details={"lost": sorted(lost)},
+        )
+
+
+def _receipt(topic: str, group: str, partition: int, lease: Lease) -> str:
+    """Encode a lease. The checksum keeps a damaged or misdirected receipt from acking anything."""
+    fields = _RECEIPT.pack(partition, *lease)
+    checksum = zlib.crc32(fields + f"{topic}/{group}".encode())
+    return urlsafe_b64encode(fields + checksum.to_bytes(4)).decode()
+
+
+def _parse(topic: str, group: str, receipt: str) -> tuple[int, Lease]:
+    with suppress(ValueError, struct.error):
+        partition, *fields = _RECEIPT.unpack_from(urlsafe_b64decode(receipt))
+        if receipt == _receipt(topic, group, partition, lease := Lease(*fields)):
+            return partition, lease
+    raise InvalidArgument(f"{quoted(receipt)} is not a receipt of group {group!r} of {topic!r}")

@@ -1,0 +1,138 @@
+"""The group member that holds, on one partition leader, the leases of all pulled events.
+
+A pulling client has no connection, so its lease ends only by an ack, a nack or the ack timeout.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+import trio
+
+from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.writing.proposals import Outcome
+from chronosdb.node.peers.stateless_messages import Lease, SettleLeases
+from chronosdb.node.runtime.future import Future
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, LeaseLost
+
+#: A pull takes no more frames once it has this many bytes.
+PULL_BYTES: Final = 1024 * 1024
+#: The wait for ready events to be read from disk: for the first ones, and for further ones.
+_FIRST_READ_S: Final = 1.0
+_NEXT_READ_S: Final = 0.01
+#: An id that no member has.
+_FORMER_HOLDER: Final = 0
+
+
+class PullMember:
+    """A subscription that has credit only while a pull takes events."""
+
+    def __init__(self, member_id: int, request: m.Subscribe) -> None:
+        self.subscription = Subscription(member_id, request, "http", self._receive, self._offered)
+        #: The number of requests that are using the member, and when the last one ended.
+        self.users = 0
+        self.used_s = trio.current_time()
+        self._group = request.group
+        self._frames: list[m.Deliver] = []
+        self._taking = trio.Lock()
+        self._waiters = trio.lowlevel.ParkingLot()
+        #: The current wait of each node.
+        self._watches: dict[str, trio.CancelScope] = {}
+        self._turn = 0
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether a pulled event still awaits its ack."""
+        member = self.subscription
+        return any(p.dispatcher.in_flight(self._group, member) for p in member.partitions)
+
+    def ready(self) -> list[Dispatcher]:
+        """Return the dispatchers that have an event to deliver."""
+        dispatchers = (partition.dispatcher for partition in self.subscription.partitions)
+        return [one for one in dispatchers if one.has_work(self._group)]
+
+    async def watch(self, node: str, wait_s: float) -> None:
+        """Wait until an event is ready. This ends the earlier wait that `node` has abandoned."""
+        if node in self._watches:
+            self._watches[node].cancel()
+        with trio.move_on_after(wait_s) as self._watches[node]:
+            while not self.ready():
+                await self._waiters.park()
+
+    async def take(self, limit: int) -> list[m.Deliver]:
+        """Lease up to `limit` of the events that are ready now."""
+        member = self.subscription
+        async with self._taking:
+            member.credits, frames = limit, self._frames
+            try:
+                with trio.move_on_after(_FIRST_READ_S) as scope:
+                    while member.credits and self._has_room() and (ready := self.ready()):
+                        self._turn += 1  # Take turns, so that no partition starves the others.
+                        ready[self._turn % len(ready)].wake()
+                        with trio.move_on_after(_NEXT_READ_S):
+                            await self._waiters.park()
+                        if frames:
+                            scope.deadline = min(scope.deadline, trio.current_time() + _NEXT_READ_S)
+            finally:
+                member.credits, self._frames = 0, []
+        return frames
+
+    async def settle(self, dispatcher: Dispatcher, request: SettleLeases) -> list[Lease]:
+        """Apply a verdict durably, and return the leases on which it had no effect."""
+        progress = dispatcher.progress(self._group)
+        lost, replies = [], []
+        for lease in request.leases:
+            reply = Future[ChronosError | None]()
+            is_current = progress is not None and lease.since_ms == progress.since_ms
+            if is_current and self._apply(dispatcher, request, lease, reply.set):
+                replies.append(reply)
+            else:
+                lost.append(lease)
+        for reply in replies:
+            if (error := await reply.get()) is not None:
+                raise error
+        return lost
+
+    def _apply(
+        self, dispatcher: Dispatcher, request: SettleLeases, lease: Lease, done: Outcome
+    ) -> bool:
+        member, runs = self.subscription, [(lease.position, lease.position + 1)]
+        try:
+            if request.verdict in {"nack", "dead_letter"}:
+                dispatcher.nack(
+                    self._group,
+                    member,
+                    lease.position,
+                    lease.attempt,
+                    delay_ms=request.ms,
+                    reason=request.reason,
+                    outcome=done,
+                    final=request.verdict == "dead_letter",
+                )
+                return True
+            dispatcher.extend(self._group, member, runs, lease.attempt, request.ms or 0)
+            holder = member.id
+        except LeaseLost:
+            if request.verdict != "ack":
+                return False
+            # A late ack counts, but must not free the key while another client handles the event.
+            holder = _FORMER_HOLDER
+        if request.verdict == "ack":
+            dispatcher.ack(self._group, runs, done, lease.since_ms, holder)
+        else:
+            done(None)
+        return True
+
+    def _offered(self) -> bool:
+        """Report capacity. A dispatcher asks whenever it has an event, so this wakes the waiters."""
+        self._waiters.unpark_all()
+        return self._has_room()
+
+    def _has_room(self) -> bool:
+        return sum(len(frame.batch) for frame in self._frames) < PULL_BYTES
+
+    def _receive(self, message: m.Message) -> None:
+        if isinstance(message, m.Deliver):
+            self._frames.append(message)

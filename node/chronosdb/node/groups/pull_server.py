@@ -1,0 +1,107 @@
+"""The partition leader's side of pulling: one member per group, for as long as it is in use."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from functools import partial
+from typing import Final, get_args
+
+import trio
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.pull_member import PullMember
+from chronosdb.node.groups.reports import GroupKey
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, PullMode, SettleLeases
+from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Conflict
+
+#: The member has this name on every node, so that it is listed once.
+_MEMBER: Final = "chronos.http"
+_IDLE_S: Final = 1.0
+#: Beyond this many waiting groups another node has to poll, so that its other requests get through.
+_WATCHES_MAX: Final = 64
+
+
+class PullServer:
+    """Serves `Pull` and `SettleLeases` for the partitions that this node leads."""
+
+    def __init__(self, broker: Broker, consumers: Consumers, fanout: Fanout) -> None:
+        self._broker = broker
+        self._consumers = consumers
+        self._me = fanout.me
+        self._members: dict[GroupKey, PullMember] = {}
+        self._joining = KeyedLock[GroupKey]()
+        self._joined = Signal()
+        self._watches = Counter[str]()
+        fanout.serve(Pull, self._pull)
+        fanout.serve(SettleLeases, self._settle)
+
+    async def run(self) -> None:
+        """Remove idle members, which would keep their groups from being deleted, until cancelled."""
+        while True:
+            if not self._members:
+                await self._joined.wait()
+            await trio.sleep(_IDLE_S / 4)
+            for key, member in list(self._members.items()):
+                is_idle = not member.users and trio.current_time() - member.used_s >= _IDLE_S
+                if is_idle and not (member.subscription.joined and member.has_leases):
+                    self._consumers.leave(self._members.pop(key).subscription, orderly=True)
+
+    async def _pull(self, node: str, request: Pull) -> Pulled:
+        key, frames = (request.topic, request.group), []
+        async with self._member(key, request.mode or "shared", request.start) as member:
+            if request.limit:
+                frames = await member.take(request.limit)
+            elif node == self._me or self._watches[node] < _WATCHES_MAX:
+                self._watches[node] += 1
+                try:
+                    await member.watch(node, request.wait_ms / 1000)
+                finally:
+                    self._watches[node] -= 1
+            return Pulled(frames, ready=bool(member.ready()))
+
+    async def _settle(self, _node: str, request: SettleLeases) -> LeasesLost:
+        key = (request.topic, request.group)
+        mode = (await self._broker.lookup(partial(self._broker.group, *key))).mode
+        async with self._member(key, pull_mode(request.group, mode), "earliest") as member:
+            dispatcher = self._broker.partition(request.topic, request.partition).dispatcher
+            return LeasesLost(await member.settle(dispatcher, request))
+
+    @asynccontextmanager
+    async def _member(
+        self, key: GroupKey, mode: str, start: str | int
+    ) -> AsyncIterator[PullMember]:
+        async with self._joining.exclusive(key):
+            member = self._members.get(key)
+            if member is None or member.subscription.gone or not member.subscription.joined:
+                await self._broker.lookup(partial(self._broker.topic, key[0]))
+                request = m.Subscribe(NO_REQUEST, 0, *key, mode, start, 0, _MEMBER)
+                member = PullMember(self._consumers.next_member_id(), request)
+                await self._consumers.join(member.subscription, lambda _error: None)
+                self._members[key] = member
+                self._joined.set()
+        member.users += 1
+        try:
+            yield member
+        finally:
+            member.users -= 1
+            member.used_s = trio.current_time()
+
+
+def pull_mode(group: str, mode: str) -> PullMode:
+    """Return an existing group's mode, or raise Conflict if it cannot be pulled from."""
+    known: PullMode
+    for known in get_args(PullMode):
+        if known == mode:
+            return known
+    raise Conflict(
+        f"group {group!r} has the mode {mode!r}, which assigns partitions to connected consumers;"
+        " pull from a 'shared' group, or a 'keyed' one to keep each key's order"
+    )

@@ -1,0 +1,136 @@
+"""Pulls a group's events from all of a topic's leaders, on behalf of a client of this node.
+
+Waiting and leasing are separate requests. A long poll therefore leases nothing that it cannot
+return, and can be abandoned at any time. Of a group's waiting clients, only the first watches the
+leaders, so their number adds no traffic.
+"""
+
+from __future__ import annotations
+
+import math
+from contextlib import suppress
+from functools import partial
+from typing import Final, TypeVar
+
+import trio
+from msgspec.structs import replace
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.groups.pull_member import PULL_BYTES
+from chronosdb.node.groups.pull_server import pull_mode
+from chronosdb.node.groups.reports import GroupKey
+from chronosdb.node.metadata.feature_gate import require_level
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.peers.stateless_messages import Lease, LeasesLost, Pull, Pulled, SettleLeases
+from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.node.runtime.random_source import RandomSource
+from chronosdb.raft import FeatureLevel
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
+
+A = TypeVar("A", bound=m.Message)
+
+#: A wait is renewed this often, which also notices new leaders.
+_WATCH_MS: Final = 1000
+#: The interval for a leader that fails or cannot wait. Every pull waits at least this long, because
+#: a keyed group has to read its keys first.
+_POLL_S: Final = 0.1
+_CONCURRENT_REQUESTS: Final = 64
+
+
+class Puller:
+    """Runs validated and authorized pulls, acks, nacks and extensions."""
+
+    def __init__(
+        self, broker: Broker, metadata: Metadata, fanout: Fanout, random: RandomSource
+    ) -> None:
+        self._broker = broker
+        self._metadata = metadata
+        self._fanout = fanout
+        self._random = random
+        self._watching = KeyedLock[GroupKey]()
+        self._limiters: dict[str, trio.CapacityLimiter] = {}
+
+    async def pull(self, request: Pull) -> list[m.Deliver]:
+        """Lease events as soon as there are any, or return none after `request.wait_ms`."""
+        key = (request.topic, request.group)
+        await self._prepare(request.topic)
+        with suppress(NotFound):
+            group = await self._broker.lookup(partial(self._broker.group, *key))
+            mode = pull_mode(request.group, group.mode)
+            if request.mode not in {None, mode}:
+                raise Conflict(f"group {request.group!r} has the mode {mode!r}; omit the mode")
+            request = replace(request, mode=mode)
+        frames = await self._take(self._leaders(request.topic), request)
+        deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
+        if not frames:
+            with trio.move_on_at(deadline_s) as scope:
+                async with self._watching.exclusive(key):
+                    while not frames:
+                        scope.deadline = deadline_s
+                        if ready := await self._watch(request):
+                            scope.deadline = math.inf  # Leased events must reach the client.
+                            frames = await self._take(ready, request)
+        return frames
+
+    async def settle(self, request: SettleLeases) -> list[Lease]:
+        """Send a verdict to the partition's leader; return the leases on which it had no effect."""
+        topic, index, router = request.topic, request.partition, self._broker.router
+        await self._prepare(topic)
+        is_local = router.here(topic, index) is not None
+        leader = self._fanout.me if is_local else router.remote_leader(topic, index)
+        return (await self._request(leader, request, LeasesLost)).leases
+
+    async def _prepare(self, topic: str) -> None:
+        if not self._fanout.standalone:
+            require_level(self._metadata.view, FeatureLevel.V1, "pulling events")
+        await self._broker.lookup(partial(self._broker.topic, topic))
+        await self._broker.ensure_open(topic)
+
+    def _leaders(self, topic: str) -> list[str]:
+        """Return a topic's leaders in random order, so that no backlog starves the others."""
+        leaders = self._broker.topic(topic).leaders
+        nodes = {self._fanout.me} if self._fanout.standalone else set(leaders) - {""}
+        if not nodes:
+            raise Overloaded(f"topic {topic!r} has no leader now; try again")
+        return sorted(sorted(nodes), key=lambda _: self._random.random())
+
+    async def _take(self, nodes: list[str], request: Pull) -> list[m.Deliver]:
+        """Lease ready events from one node after another. Only some need to be available."""
+        frames: list[m.Deliver] = []
+        errors: list[ChronosError] = []
+        for node in nodes:
+            limit = request.limit - sum(len(frame.offsets.cast("q")) for frame in frames)
+            if not limit or sum(len(frame.batch) for frame in frames) >= PULL_BYTES:
+                break
+            try:
+                frames += (await self._request(node, replace(request, limit=limit), Pulled)).frames
+            except ChronosError as error:
+                errors.append(error)
+                if len(errors) == len(nodes) or not (error.retryable or frames):
+                    raise
+        return frames
+
+    async def _watch(self, request: Pull) -> list[str]:
+        """Wait for a moment, and return early with the leaders that have an event."""
+        watch, leaders = replace(request, limit=0, wait_ms=_WATCH_MS), self._leaders(request.topic)
+        ready: list[str] = []
+
+        async def ask(node: str) -> None:
+            while True:
+                with suppress(ChronosError):
+                    if (await self._fanout.request(node, watch, Pulled)).ready:
+                        ready.append(node)
+                        nursery.cancel_scope.cancel()
+                await trio.sleep(_POLL_S)
+
+        async with trio.open_nursery() as nursery:
+            nursery.cancel_scope.relative_deadline = _WATCH_MS / 1000
+            for node in leaders:
+                nursery.start_soon(ask, node)
+        return ready
+
+    async def _request(self, node: str, request: m.Message, response: type[A]) -> A:
+        async with self._limiters.setdefault(node, trio.CapacityLimiter(_CONCURRENT_REQUESTS)):
+            return await self._fanout.request(node, request, response)

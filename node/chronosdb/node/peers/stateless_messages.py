@@ -1,0 +1,120 @@
+"""Peer messages for clients that keep no connection to partition leaders, such as HTTP clients.
+
+All of them need feature level 1.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
+
+from msgspec import Meta
+
+from chronosdb.wire import messages as m
+from chronosdb.wire.limits import MAX_DELAY_MS, MAX_TIME_MS
+from chronosdb.wire.messages.base import Count, Key, Message, Millis, Name, PartitionId, Reason
+from chronosdb.wire.messages.pending import PageRows, Place
+
+MAX_PULL_EVENTS: Final = 1000
+MAX_WAIT_MS: Final = 60_000
+
+PullMode: TypeAlias = Literal["shared", "keyed"]
+Verdict: TypeAlias = Literal["ack", "nack", "dead_letter", "extend"]
+
+
+class Lease(NamedTuple):
+    """One delivery of an event. `since_ms` is when its group was created or last reset."""
+
+    position: Annotated[int, Meta(ge=0, lt=2**62)]
+    attempt: Annotated[int, Meta(ge=1, lt=2**16)]
+    since_ms: Millis
+
+
+class Pull(Message, frozen=True, array_like=True, tag=240):
+    """Lease up to `limit` events of a group. Response: `Pulled`.
+
+    A node that is sent `limit` 0 leases nothing, and waits up to `wait_ms` for an event to be ready.
+    """
+
+    topic: Name
+    group: Name
+    mode: PullMode | None
+    start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
+    limit: Annotated[int, Meta(ge=0, le=MAX_PULL_EVENTS)]
+    wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
+
+
+class Pulled(Message, frozen=True, array_like=True, tag=241):
+    """The leased events, and whether more are ready."""
+
+    frames: list[m.Deliver]
+    ready: bool
+
+
+class SettleLeases(Message, frozen=True, array_like=True, tag=242):
+    """Ack, nack or extend pulled events. `ms` is the delay or extension. Response: `LeasesLost`."""
+
+    topic: Name
+    group: Name
+    partition: PartitionId
+    leases: Annotated[list[Lease], Meta(max_length=MAX_PULL_EVENTS)]
+    verdict: Verdict
+    ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None
+    reason: Reason
+
+
+class LeasesLost(Message, frozen=True, array_like=True, tag=243):
+    """The leases on which the request had no effect."""
+
+    leases: list[Lease]
+
+
+class RescheduleWhere(Message, frozen=True, array_like=True, tag=244):
+    """Move up to `limit` pending events in a time range to `due_ms`. Response: `RescheduledWhere`."""
+
+    topic: Name
+    partition: PartitionId
+    start_ms: Millis
+    end_ms: Millis
+    key: Key | None
+    after: Place | None
+    limit: PageRows
+    due_ms: Annotated[int, Meta(ge=-MAX_TIME_MS, le=MAX_TIME_MS)]
+
+
+class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):
+    """The numbers of events moved and refused, and where to continue (None if done)."""
+
+    count: Count
+    skipped: Count
+    next: Place | None
+
+
+class ReplayPage(Message, frozen=True, array_like=True, tag=246):
+    """The response to a forwarded `Replay`: its starting point and its first events."""
+
+    start: m.ReplayPlace
+    frames: list[m.Replayed]
+    ended: bool
+
+
+#: The requests that read or change one page of a partition.
+PageRequest: TypeAlias = (
+    m.ListPending
+    | m.CountPending
+    | m.CancelWhere
+    | RescheduleWhere
+    | m.ListDeadLetters
+    | m.SettleDeadLetters
+    | m.Replay
+)
+StatelessRequest: TypeAlias = PageRequest | Pull | SettleLeases
+StatelessResponse: TypeAlias = (
+    m.PendingPage
+    | m.Counted
+    | m.CancelledWhere
+    | RescheduledWhere
+    | m.DeadLettersPage
+    | ReplayPage
+    | Pulled
+    | LeasesLost
+)

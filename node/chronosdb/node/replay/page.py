@@ -1,0 +1,33 @@
+"""Reads the beginning of a replay as one page, for clients that cannot hold a stream open."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.peers.stateless_messages import ReplayPage
+from chronosdb.node.replay.streams import Replays
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import error_from_wire
+
+
+async def read_replay_page(broker: Broker, request: m.Replay) -> ReplayPage:
+    """Run a replay of a local partition until it ends or has used up its credit."""
+    frames: list[m.Replayed] = []
+    ends: list[m.ReplayEnd] = []
+    tasks: list[Callable[[], Awaitable[None]]] = []
+
+    def collect(message: m.Message) -> None:
+        if isinstance(message, m.ReplayEnd):
+            ends.append(message)
+        elif isinstance(message, m.Replayed):
+            frames.append(message)
+            if sum(len(frame.batch) for frame in frames) >= request.credit:
+                replays.close()
+
+    replays = Replays(broker, collect, lambda: True, tasks.append)
+    start = replays.open(request)
+    await tasks[0]()
+    if ends and (end := ends[0]).code:
+        raise error_from_wire(end.code, end.message, retryable=end.retryable, details=end.details)
+    return ReplayPage(start, frames, ended=bool(ends))
