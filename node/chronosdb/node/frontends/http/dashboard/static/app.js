@@ -1,0 +1,157 @@
+// Shows the view that the URL names and keeps it fresh. Also handles login, theme and shortcuts.
+//
+// A view is an async function from the URL's parameters to elements.
+
+import { ApiError, abortReads, setToken, whoami } from "./api.js";
+import { cluster } from "./cluster.js";
+import { h, patch } from "./dom.js";
+import { event, events } from "./events.js";
+import { group, groups } from "./groups.js";
+import { deadLetters } from "./letters.js";
+import { schedules } from "./schedules.js";
+import { timeline } from "./timeline.js";
+import { empty, failure, field, go, href, link, notice, submitted } from "./widgets.js";
+
+const VIEWS = new Map(Object.entries({
+  timeline: { title: "Timeline", load: timeline, everyMs: 2000 },
+  events: { title: "Events", load: events },
+  event: { title: "Event", load: event, everyMs: 2000, parent: "events" },
+  groups: { title: "Groups", load: groups, everyMs: 5000 },
+  group: { title: "Group", load: group, everyMs: 2000, parent: "groups" },
+  "dead-letters": { title: "Dead letters", load: deadLetters },
+  schedules: { title: "Schedules", load: schedules, everyMs: 5000 },
+  cluster: { title: "Cluster", load: cluster, everyMs: 5000 },
+}));
+const MISSING = { title: "Not found", load: () => empty("There is no such page", link("Go to the timeline", "timeline")) };
+const TABS = [...VIEWS].filter(([, view]) => !view.parent);
+const THEME = "chronos.theme";
+
+const [main, nav, search, offline, logout, theme, zone] = ["main", "nav", "#search", "#offline", "#logout", "#theme", "#zone"].map((selector) => document.querySelector(selector));
+
+let identity = null;
+let view, params, timer;
+/** Whether the page shows data for the current URL. */
+let isLoaded = false;
+/** Numbers the loads, so that a slow one cannot overwrite a newer one. */
+let latest = 0;
+
+function navigate() {
+  const [, name, search] = location.hash.match(/^#?\/?([^?]*)(.*)/);
+  const previous = view;
+  view = VIEWS.get(name || "timeline") ?? MISSING;
+  params = Object.fromEntries([...new URLSearchParams(search)].filter(([, value]) => value));
+  document.title = `${view.title} · ChronosDB`;
+  const links = TABS.map(([tab, one]) => h("a", { href: href(tab), "aria-current": (one === view || tab === view.parent) && "page" }, one.title));
+  patch(nav, h("nav", {}, links));
+  document.querySelector("dialog")?.close();
+  if (view !== previous) {
+    main.replaceChildren(h("div.idle", {}, "Loading…"));
+    main.focus();
+  }
+  scrollTo(0, 0);
+  main.ariaBusy = true;
+  isLoaded = false;
+  load();
+}
+
+async function load() {
+  const mine = ++latest;
+  clearTimeout(timer);
+  abortReads();
+  try {
+    identity ??= await identify();
+    const content = await view.load(params);
+    if (mine !== latest) return;
+    show(content);
+    isLoaded = true;
+  } catch (error) {
+    if (mine !== latest) return;
+    if (error.status === 401) return showLogin(error.message);
+    showError(error);
+    // Repeating a denied request would only fill the audit log.
+    if (error.status === 403) return;
+  }
+  if (view.everyMs) timer = setTimeout(() => document.hidden || load(), view.everyMs);
+}
+
+function show(content) {
+  patch(main, h("main", {}, content));
+  if (!isLoaded) {
+    for (const form of main.querySelectorAll("form")) form.reset();
+    for (const option of main.querySelectorAll("option")) option.selected = option.defaultSelected;
+  }
+  main.ariaBusy = false;
+  offline.hidden = true;
+}
+
+function showError(error) {
+  if (isLoaded && [0, 429, 502, 503, 504].includes(error.status)) {
+    offline.textContent = `${error.message} The data below is out of date.`;
+    offline.hidden = false;
+  } else {
+    isLoaded = false;
+    show(failure(error));
+  }
+}
+
+async function identify() {
+  const found = await whoami();
+  if (found.login_required && !found.user) throw new ApiError(401, "");
+  logout.textContent = `Log out ${found.user}`;
+  logout.hidden = !found.user;
+  return found;
+}
+
+function useToken(token) {
+  setToken(token.trim());
+  identity = null;
+  isLoaded = false;
+  load();
+}
+
+function showLogin(reason) {
+  setToken("");
+  identity = null;
+  isLoaded = false;
+  logout.hidden = true;
+  document.querySelector("dialog")?.close();
+  show(h("form.card.login", { onsubmit: submitted(({ token }) => useToken(token)) },
+    h("h1", {}, "Log in"),
+    h("p.muted", {}, "Paste a user's token, or the one in the node's admin token file. It stays in this tab."),
+    field("Token", h("input", { name: "token", type: "password", pattern: "[ -~]+", required: true, autocomplete: "current-password" })),
+    reason && h("div", { role: "alert" }, notice(reason, "bad")),
+    h("button.primary", {}, "Log in")));
+  main.querySelector("input").focus();
+}
+
+function onKey(press) {
+  if (press.ctrlKey || press.metaKey || press.altKey || press.target.closest("input, select") || document.querySelector("dialog")) return;
+  const tab = TABS[press.key - 1];
+  if (tab) go(tab[0]);
+  else if (press.key === "/") search.elements.q.focus();
+  else if (press.key === "r") load();
+  else return;
+  press.preventDefault();
+}
+
+const { style } = document.documentElement;
+style.colorScheme = localStorage.getItem(THEME);
+theme.onclick = () => {
+  const isDark = style.colorScheme ? style.colorScheme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  style.colorScheme = isDark ? "light" : "dark";
+  localStorage.setItem(THEME, style.colorScheme);
+};
+zone.textContent = `Times are in ${new Intl.DateTimeFormat().resolvedOptions().timeZone}`;
+logout.onclick = () => useToken("");
+search.onsubmit = submitted(({ q }) => {
+  search.reset();
+  main.focus();
+  go("events", { q });
+});
+addEventListener("keydown", onKey);
+addEventListener("hashchange", navigate);
+addEventListener("refresh", load);
+document.addEventListener("visibilitychange", () => {
+  if (!document.hidden && view.everyMs && !main.querySelector(".login")) load();
+});
+navigate();

@@ -1,0 +1,48 @@
+// Formats numbers, times and payloads.
+
+import { now } from "./api.js";
+
+export const DAY_MS = 86_400_000;
+const UNITS = [["d", DAY_MS], ["h", 3_600_000], ["m", 60_000], ["s", 1000]];
+const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
+const DATE = { month: "short", day: "numeric" };
+
+const dateFormat = (options) => new Intl.DateTimeFormat("en", options).format;
+
+export const number = new Intl.NumberFormat("en").format;
+export const compact = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 }).format;
+export const clock = dateFormat(CLOCK);
+export const date = dateFormat(DATE);
+export const minute = dateFormat({ ...DATE, ...CLOCK });
+export const moment = dateFormat({ ...DATE, ...CLOCK, year: "numeric", second: "2-digit" });
+
+export const sum = (values) => values.reduce((total, value) => total + value, 0);
+export const plural = (count, noun) => `${number(count)} ${noun}${count === 1 ? "" : "s"}`;
+
+/** Format a duration with its largest units, such as "2h 5m". */
+export function duration(ms, units = 2) {
+  if (ms < 1000) return `${ms} ms`;
+  return UNITS.filter(([, size]) => size <= ms)
+    .slice(0, units)
+    .map(([name, size], i, used) => Math.floor((i ? ms % used[i - 1][1] : ms) / size) + name)
+    .filter((part) => !part.startsWith("0"))
+    .join(" ");
+}
+
+export function relative(ms) {
+  const ahead = ms - now();
+  if (Math.abs(ahead) < 1000) return "now";
+  return ahead > 0 ? `in ${duration(ahead)}` : `${duration(-ahead)} ago`;
+}
+
+/** Format a time as the value of a datetime-local input, which is empty for an invalid time. */
+export function inputTime(ms) {
+  const local = new Date(ms - new Date(+ms).getTimezoneOffset() * 60_000);
+  return local.toJSON()?.slice(0, 19) ?? "";
+}
+
+/** Return an event's "payload" or "key" as text, or in hexadecimal if it is not UTF-8. */
+export function content(event, field) {
+  const bytes = [...atob(event[`${field}_base64`] ?? "")];
+  return event[field] ?? bytes.map((c) => c.charCodeAt(0).toString(16).padStart(2, "0")).join(" ");
+}
