@@ -22,8 +22,8 @@ $(READY): requirements.lock pyproject.toml
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
 	touch $@
 
-demo: $(READY) ## run a node, fire events, kill -9 it and check the guarantees
-	$(BIN)/chronos demo
+demo: $(READY) ## run a node, fire events, kill -9 it and check the guarantees; then show the dashboard
+	$(BIN)/chronos demo $(if $(MAKE_TERMOUT),--stay)
 
 cluster: $(READY) ## run three local nodes, kill -9 one and check for loss; Ctrl-C stops them
 	$(BIN)/chronos demo --cluster

@@ -50,12 +50,13 @@ async def _play(
 ) -> None:
     """Run the scenario until it finishes or a termination signal arrives."""
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(_end_on_signal, nursery.cancel_scope)
+        nursery.start_soon(end_on_signal, nursery.cancel_scope)
         await scenario.play(checked=on_checked, stay=stay)
         nursery.cancel_scope.cancel()
 
 
-async def _end_on_signal(scope: trio.CancelScope) -> None:
+async def end_on_signal(scope: trio.CancelScope) -> None:
+    """Cancel `scope` on Ctrl-C, SIGTERM or SIGHUP."""
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT, signal.SIGHUP) as signals:
         async for _ in signals:
             scope.cancel()

@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.client import Client, Event, connect
 from chronosdb.client.cli.cluster_files import Plan, PlannedNode, parse_nodes, write_files
-from chronosdb.node.commands.demo.node_process import NodeProcess
+from chronosdb.node.commands.demo.node_process import NodeProcess, free_address
 from chronosdb.wire.messages import ClusterState
 
 TOPIC: Final = "orders"
@@ -70,6 +70,7 @@ class ClusterScenario:
     findings: Findings = field(default_factory=Findings)
     _acked: set[str] = field(default_factory=set)
     _consumed: set[str] = field(default_factory=set)
+    _dashboards: list[str] = field(default_factory=list)
     _stopping: bool = False
 
     async def play(self, *, checked: Callable[[Findings], None], stay: bool) -> None:
@@ -87,6 +88,7 @@ class ClusterScenario:
         write_files(plan, self.directory)
         async with self._nodes(plan) as nodes, connect(plan.servers, timeout=_TIMEOUT_S) as db:
             self.say(f"three nodes are ready: {plan.servers}")
+            self.say(f"each serves the dashboard: {' '.join(self._dashboards)}")
             await db.create_topic(TOPIC, partitions=PARTITIONS, replication=_REPLICAS)
             self.say(f"topic {TOPIC}: {PARTITIONS} partitions, each on {_REPLICAS} nodes")
             async with trio.open_nursery() as nursery:
@@ -100,13 +102,14 @@ class ClusterScenario:
             checked(self.findings)
             if stay:
                 self.say(f"the cluster stays up: chronos --server {plan.servers} cluster status")
+                self.say(f"dashboard: {self._dashboards[0]}")
                 self.say("press Ctrl-C to stop the cluster")
                 await trio.sleep_forever()
 
     @asynccontextmanager
     async def _nodes(self, plan: Plan) -> AsyncIterator[dict[str, NodeProcess]]:
         """Start all planned nodes, and kill them on exit."""
-        nodes = {node.name: self._process(plan, node) for node in plan.nodes}
+        nodes = {node.name: await self._process(plan, node) for node in plan.nodes}
         try:
             async with trio.open_nursery() as nursery:
                 for node in nodes.values():
@@ -117,11 +120,13 @@ class ClusterScenario:
                 for node in nodes.values():
                     await node.kill()
 
-    def _process(self, plan: Plan, node: PlannedNode) -> NodeProcess:
+    async def _process(self, plan: Plan, node: PlannedNode) -> NodeProcess:
+        http = await free_address()
+        self._dashboards.append(f"http://{http}/")
         process = NodeProcess(
             Path(plan.data_dir_of(node)),
             self.directory / f"{node.name}.log",
-            ("--config", str(self.directory / f"{node.name}.toml"), "--http", "off"),
+            ("--config", str(self.directory / f"{node.name}.toml"), "--http", http),
         )
         process.address = str(node.client)
         return process

@@ -17,14 +17,15 @@ import click
 import trio
 from rich.console import Console
 
+from chronosdb.client import connect
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Failure
 from chronosdb.client.cli.output import printable
 from chronosdb.client.cli.values import Seconds
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.commands.demo.audit import gather, read_histories
-from chronosdb.node.commands.demo.cluster import play_cluster
-from chronosdb.node.commands.demo.node_process import NodeProcess
+from chronosdb.node.commands.demo.cluster import end_on_signal, play_cluster
+from chronosdb.node.commands.demo.node_process import NodeProcess, free_address
 from chronosdb.node.commands.demo.report import Report, make_report
 from chronosdb.node.commands.demo.scenario import GROUP, Scenario
 from chronosdb.node.commands.demo.screen import (
@@ -34,6 +35,7 @@ from chronosdb.node.commands.demo.screen import (
     Screen,
     print_report,
 )
+from chronosdb.node.commands.demo.shop import run_shop
 from chronosdb.node.commands.demo.sources import Entry, NoInput, Source, find_source, read_file
 from chronosdb.node.commands.demo.timetable import busiest_window
 from chronosdb.wal import DataDir, OsDisk
@@ -71,9 +73,21 @@ _PHASE_DIVISOR: Final = 6
     is_flag=True,
     help="Run three nodes and kill one. On a terminal, the cluster stays up until Ctrl-C.",
 )
+@click.option(
+    "--stay",
+    is_flag=True,
+    help="Afterwards, keep the dashboard up until Ctrl-C. A single node gets sample data.",
+)
 @pass_app
 def demo(
-    app: App, *, path: Path | None, seconds: float, limit: int, keep: bool, cluster: bool
+    app: App,
+    *,
+    path: Path | None,
+    seconds: float,
+    limit: int,
+    keep: bool,
+    cluster: bool,
+    stay: bool,
 ) -> None:
     """Watch a node fire events on time and survive kill -9.
 
@@ -82,7 +96,7 @@ def demo(
     """
     if cluster:
         with _directory(keep=keep) as directory:
-            stay = sys.stdout.isatty() and not app.json
+            stay = stay or (sys.stdout.isatty() and not app.json)
             play_cluster(app, directory, seconds / _PHASE_DIVISOR, stay=stay)
         return
     try:
@@ -95,28 +109,47 @@ def demo(
     if not console.is_terminal:
         console.width = _LINE_CHARS
     with _directory(keep=keep) as directory:
+        http = trio.run(free_address)
+        node = NodeProcess(directory / "data", directory / "node.log", ("--http", http))
+        dashboard = f"http://{http}/"
         with _screen(app, console, title, round(seconds * 1000)) as screen:
-            report = _play(screen, directory, entries, round(seconds * 1000))
+            report = _play(screen, node, entries, round(seconds * 1000), dashboard)
         _report(app, console, report)
         if keep:
             app.output.note(f"the node's data is in {directory}/data, its log in node.log")
+        if stay:
+            trio.run(_stay, app, node, dashboard)
 
 
-def _play(screen: Screen, directory: Path, entries: Sequence[Entry], span_ms: int) -> Report:
+async def _stay(app: App, node: NodeProcess, dashboard: str) -> None:
+    """Restart the node and run a sample workload until a termination signal arrives."""
+    async with node, trio.open_nursery() as nursery:
+        nursery.start_soon(end_on_signal, nursery.cancel_scope)
+        app.output.note("restarting the node with the sample data of a made-up shop")
+        await node.start()
+        async with connect(node.address) as db, trio.open_nursery() as shop:
+            await shop.start(run_shop, db, Seams().now_ms)
+            app.output.note(f"dashboard: {dashboard} (press Ctrl-C to stop)")
+
+
+def _play(
+    screen: Screen, node: NodeProcess, entries: Sequence[Entry], span_ms: int, dashboard: str
+) -> Report:
     """Run the scenario, audit the partition logs and return the report."""
-    node = NodeProcess(directory / "data", directory / "node.log", ("--http", "off"))
     scenario = Scenario(node, screen, Seams().now_ms)
-    exit_code = trio.run(_run_scenario, scenario, entries, span_ms)
+    exit_code = trio.run(_run_scenario, scenario, entries, span_ms, dashboard)
     screen.say("reading the logs")
     logs = DataDir(str(node.data_dir)).partitions
     return make_report(scenario.ledger, gather(read_histories(OsDisk(), logs), GROUP), exit_code)
 
 
-async def _run_scenario(scenario: Scenario, entries: Sequence[Entry], span_ms: int) -> int:
+async def _run_scenario(
+    scenario: Scenario, entries: Sequence[Entry], span_ms: int, dashboard: str
+) -> int:
     """Run the scenario. On SIGTERM or SIGHUP, kill the node instead of orphaning it."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(_raise_on_sigterm)
-        exit_code = await scenario.play(entries, span_ms)
+        exit_code = await scenario.play(entries, span_ms, dashboard)
         nursery.cancel_scope.cancel()
     return exit_code
 

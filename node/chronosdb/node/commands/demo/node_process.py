@@ -14,6 +14,7 @@ from typing import Final, Self
 import trio
 
 from chronosdb.client.cli.exits import Failure
+from chronosdb.node.runtime.environment import TcpNetwork, bound_address
 
 _NODE: Final = (sys.executable, "-P", "-m", "chronosdb.node")
 #: Precedes the address in the line that a node prints when it is ready.
@@ -154,6 +155,13 @@ class NodeProcess:
     async def _close_stdout(self) -> None:
         if self._process is not None and self._process.stdout is not None:
             await self._process.stdout.aclose()
+
+
+async def free_address() -> str:
+    """Return a loopback address whose port is free now."""
+    [listener] = await TcpNetwork().listen("127.0.0.1", 0)
+    async with listener:
+        return bound_address(listener, _ANY_PORT)
 
 
 async def _open(command: Sequence[str], stderr: int) -> trio.Process:

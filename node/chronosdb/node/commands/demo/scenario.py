@@ -43,7 +43,7 @@ class Scenario:
         self._now_ms = now_ms
         self._acked = trio.Event()
 
-    async def play(self, entries: Sequence[Entry], span_ms: int) -> int:
+    async def play(self, entries: Sequence[Entry], span_ms: int, dashboard: str) -> int:
         """Start the node, run the scenario, stop the node and return its exit code.
 
         Raises:
@@ -53,6 +53,7 @@ class Scenario:
         async with self._node:
             await self._node.start()
             self._screen.say(f"node {self._node.pid} is ready on {self._node.address}")
+            self._screen.say(f"dashboard: {dashboard} (changing events now fails the final check)")
             async with connect(self._node.address, timeout=_REQUEST_TIMEOUT_S) as db:
                 await db.create_topic(TOPIC, partitions=PARTITIONS)
                 await self._perform(db, entries, span_ms)

@@ -11,7 +11,7 @@ from starlette.responses import Response
 from starlette.routing import BaseRoute, Route, Router
 
 from chronosdb.node.api.service import Service
-from chronosdb.node.frontends.http import openapi
+from chronosdb.node.frontends.http import dashboard, openapi
 from chronosdb.node.frontends.http.asgi import Receive, Scope, Send
 from chronosdb.node.frontends.http.endpoint import PREFIX, Endpoint
 from chronosdb.node.frontends.http.problems import HttpError
@@ -31,6 +31,7 @@ class Application:
         routes: list[BaseRoute] = [
             *(Route(path, partial(self._serve, e), methods=e) for path, e in by_path.items()),
             Route(f"{PREFIX}/openapi.json", _openapi),
+            *dashboard.routes(),
         ]
         self._router = Router(routes, redirect_slashes=False)
 

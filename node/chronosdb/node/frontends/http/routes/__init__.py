@@ -12,6 +12,7 @@ from chronosdb.node.frontends.http.routes import (
     publishing,
     replay,
     schedules,
+    timeline,
     topics,
 )
 
@@ -26,5 +27,6 @@ _MODULES: Final = (
     dead_letters,
     schedules,
     cluster,
+    timeline,
 )
 ENDPOINTS: Final = [endpoint for module in _MODULES for endpoint in module.routes.endpoints]

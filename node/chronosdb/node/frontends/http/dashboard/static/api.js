@@ -30,7 +30,10 @@ export function query(values = {}) {
 export function path(parts, ...values) {
   // Browsers resolve these segments even when they are encoded.
   if (values.some((value) => [".", "..", "", undefined].includes(value))) {
-    throw new ApiError(400, 'A name or id in a URL cannot be empty, "." or "..". Use the chronos command.');
+    throw new ApiError(
+      400,
+      'A name or id in a URL cannot be empty, "." or "..". Use the chronos command.',
+    );
   }
   return String.raw(parts, ...values.map(encodeURIComponent));
 }
@@ -41,12 +44,21 @@ export async function request(method, route, body) {
   if (token) headers.authorization = `Bearer ${token}`;
   const timeout = AbortSignal.timeout(TIMEOUT_MS);
   const signal = method === "GET" ? AbortSignal.any([timeout, reads.signal]) : timeout;
-  const response = await fetch(`api/v1${route}`, { method, headers, signal, body: JSON.stringify(body) }).catch(() => {
+  const response = await fetch(`api/v1${route}`, {
+    method,
+    headers,
+    signal,
+    body: JSON.stringify(body),
+  }).catch(() => {
     throw new ApiError(0, "The node is not responding.");
   });
   if (response.ok) return response.status === 204 ? null : response.json();
   const problem = await response.json().catch(() => ({}));
-  throw new ApiError(response.status, problem.detail ?? `The request failed with status ${response.status}.`, problem.details?.needs);
+  throw new ApiError(
+    response.status,
+    problem.detail ?? `The request failed with status ${response.status}.`,
+    problem.details?.needs,
+  );
 }
 
 export const get = (route, values) => request("GET", route + query(values));

@@ -12,21 +12,34 @@ import { schedules } from "./schedules.js";
 import { timeline } from "./timeline.js";
 import { empty, failure, field, go, href, link, notice, submitted } from "./widgets.js";
 
-const VIEWS = new Map(Object.entries({
-  timeline: { title: "Timeline", load: timeline, everyMs: 2000 },
-  events: { title: "Events", load: events },
-  event: { title: "Event", load: event, everyMs: 2000, parent: "events" },
-  groups: { title: "Groups", load: groups, everyMs: 5000 },
-  group: { title: "Group", load: group, everyMs: 2000, parent: "groups" },
-  "dead-letters": { title: "Dead letters", load: deadLetters },
-  schedules: { title: "Schedules", load: schedules, everyMs: 5000 },
-  cluster: { title: "Cluster", load: cluster, everyMs: 5000 },
-}));
-const MISSING = { title: "Not found", load: () => empty("There is no such page", link("Go to the timeline", "timeline")) };
+const VIEWS = new Map(
+  Object.entries({
+    timeline: { title: "Timeline", load: timeline, everyMs: 2000 },
+    events: { title: "Events", load: events },
+    event: { title: "Event", load: event, everyMs: 2000, parent: "events" },
+    groups: { title: "Groups", load: groups, everyMs: 5000 },
+    group: { title: "Group", load: group, everyMs: 2000, parent: "groups" },
+    "dead-letters": { title: "Dead letters", load: deadLetters },
+    schedules: { title: "Schedules", load: schedules, everyMs: 5000 },
+    cluster: { title: "Cluster", load: cluster, everyMs: 5000 },
+  }),
+);
+const MISSING = {
+  title: "Not found",
+  load: () => empty("There is no such page", link("Go to the timeline", "timeline")),
+};
 const TABS = [...VIEWS].filter(([, view]) => !view.parent);
 const THEME = "chronos.theme";
 
-const [main, nav, search, offline, logout, theme, zone] = ["main", "nav", "#search", "#offline", "#logout", "#theme", "#zone"].map((selector) => document.querySelector(selector));
+const [main, nav, search, offline, logout, theme, zone] = [
+  "main",
+  "nav",
+  "#search",
+  "#offline",
+  "#logout",
+  "#theme",
+  "#zone",
+].map((selector) => document.querySelector(selector));
 
 let identity = null;
 let view, params, timer;
@@ -41,7 +54,13 @@ function navigate() {
   view = VIEWS.get(name || "timeline") ?? MISSING;
   params = Object.fromEntries([...new URLSearchParams(search)].filter(([, value]) => value));
   document.title = `${view.title} · ChronosDB`;
-  const links = TABS.map(([tab, one]) => h("a", { href: href(tab), "aria-current": (one === view || tab === view.parent) && "page" }, one.title));
+  const links = TABS.map(([tab, one]) =>
+    h(
+      "a",
+      { href: href(tab), "aria-current": (one === view || tab === view.parent) && "page" },
+      one.title,
+    ),
+  );
   patch(nav, h("nav", {}, links));
   document.querySelector("dialog")?.close();
   if (view !== previous) {
@@ -115,17 +134,42 @@ function showLogin(reason) {
   isLoaded = false;
   logout.hidden = true;
   document.querySelector("dialog")?.close();
-  show(h("form.card.login", { onsubmit: submitted(({ token }) => useToken(token)) },
-    h("h1", {}, "Log in"),
-    h("p.muted", {}, "Paste a user's token, or the one in the node's admin token file. It stays in this tab."),
-    field("Token", h("input", { name: "token", type: "password", pattern: "[ -~]+", required: true, autocomplete: "current-password" })),
-    reason && h("div", { role: "alert" }, notice(reason, "bad")),
-    h("button.primary", {}, "Log in")));
+  show(
+    h(
+      "form.card.login",
+      { onsubmit: submitted(({ token }) => useToken(token)) },
+      h("h1", {}, "Log in"),
+      h(
+        "p.muted",
+        {},
+        "Paste a user's token, or the one in the node's admin token file. It stays in this tab.",
+      ),
+      field(
+        "Token",
+        h("input", {
+          name: "token",
+          type: "password",
+          pattern: "[ -~]+",
+          required: true,
+          autocomplete: "current-password",
+        }),
+      ),
+      reason && h("div", { role: "alert" }, notice(reason, "bad")),
+      h("button.primary", {}, "Log in"),
+    ),
+  );
   main.querySelector("input").focus();
 }
 
 function onKey(press) {
-  if (press.ctrlKey || press.metaKey || press.altKey || press.target.closest("input, select") || document.querySelector("dialog")) return;
+  if (
+    press.ctrlKey ||
+    press.metaKey ||
+    press.altKey ||
+    press.target.closest("input, select") ||
+    document.querySelector("dialog")
+  )
+    return;
   const tab = TABS[press.key - 1];
   if (tab) go(tab[0]);
   else if (press.key === "/") search.elements.q.focus();
@@ -137,7 +181,9 @@ function onKey(press) {
 const { style } = document.documentElement;
 style.colorScheme = localStorage.getItem(THEME);
 theme.onclick = () => {
-  const isDark = style.colorScheme ? style.colorScheme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  const isDark = style.colorScheme
+    ? style.colorScheme === "dark"
+    : matchMedia("(prefers-color-scheme: dark)").matches;
   style.colorScheme = isDark ? "light" : "dark";
   localStorage.setItem(THEME, style.colorScheme);
 };

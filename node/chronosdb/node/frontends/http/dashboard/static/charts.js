@@ -13,7 +13,10 @@ export const swatch = (color) => h("i.swatch", { style: `background:${color}` })
 export function linearScale(most) {
   const power = 10 ** Math.floor(Math.log10(Math.max(most / 4, 1)));
   const step = power * [1, 2, 3, 4, 5, 6, 8, 10].find((factor) => 4 * factor * power >= most);
-  return { labels: [4, 3, 2, 1, 0].map((n) => compact(n * step)), share: (value) => value / (4 * step) };
+  return {
+    labels: [4, 3, 2, 1, 0].map((n) => compact(n * step)),
+    share: (value) => value / (4 * step),
+  };
 }
 
 /** Return a logarithmic scale of milliseconds. */
@@ -26,8 +29,14 @@ export function logScale(most) {
 
 export function sparkline(values, color) {
   const most = Math.max(1, ...values);
-  const d = values.map((value, x) => (value ? `M${x} 20v${-1 - (19 * value) / most}h.75V20z` : "")).join("");
-  return h("svg.spark", { viewBox: `0 0 ${values.length} 20`, preserveAspectRatio: "none", "aria-hidden": true }, h("path", { d, style: `fill:${color}` }));
+  const d = values
+    .map((value, x) => (value ? `M${x} 20v${-1 - (19 * value) / most}h.75V20z` : ""))
+    .join("");
+  return h(
+    "svg.spark",
+    { viewBox: `0 0 ${values.length} 20`, preserveAspectRatio: "none", "aria-hidden": true },
+    h("path", { d, style: `fill:${color}` }),
+  );
 }
 
 /** Draw stacked bars. A bucket is {title, tick, href, parts}, and a part {name, color, count}. */
@@ -37,11 +46,22 @@ export function barChart(buckets) {
   const first = totals.findIndex(Boolean);
   const bars = buckets.map(({ title, href, parts }, i) => {
     if (!totals[i]) return h("a.bar");
-    const rows = parts.map(({ name, color, count }) => h("div", {}, swatch(color), h("span", {}, name), h("b", {}, number(count))));
-    const segments = parts.map(({ color, count }) => h("i", { style: `flex:${count};background:${color}` }));
-    return h("a.bar", { href, tabindex: i === first ? 0 : -1, "aria-label": `${title}: ${plural(totals[i], "event")}` },
+    const rows = parts.map(({ name, color, count }) =>
+      h("div", {}, swatch(color), h("span", {}, name), h("b", {}, number(count))),
+    );
+    const segments = parts.map(({ color, count }) =>
+      h("i", { style: `flex:${count};background:${color}` }),
+    );
+    return h(
+      "a.bar",
+      {
+        href,
+        tabindex: i === first ? 0 : -1,
+        "aria-label": `${title}: ${plural(totals[i], "event")}`,
+      },
       h("div.stack", { style: `height:${100 * scale.share(totals[i])}%` }, segments),
-      h(i < buckets.length / 2 ? "div.tip" : "div.tip.left", {}, h("strong", {}, title), rows));
+      h(i < buckets.length / 2 ? "div.tip" : "div.tip.left", {}, h("strong", {}, title), rows),
+    );
   });
   const ticks = buckets.map(({ tick }, i) => [tick, i / buckets.length]).filter(([tick]) => tick);
   return frame(scale, ticks, h("div.bars", { onkeydown: moveFocus }, bars));
@@ -65,22 +85,40 @@ export function lineChart(periods, nowMs, lines, makeScale) {
       }
       lastMs = value(period) === null ? null : period.end_ms;
     }
-    return [h("path.area", { d: area, style: `fill:${color}` }), h("path.line", { d: line, style: `stroke:${color}` })];
+    return [
+      h("path.area", { d: area, style: `fill:${color}` }),
+      h("path.line", { d: line, style: `stroke:${color}` }),
+    ];
   });
   const ticks = [4, 3, 2, 1, 0].map((n) => [n ? `−${(n * spanMs) / 4000}s` : "now", 1 - n / 4]);
-  return frame(scale, ticks, h("svg.lines", { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true }, paths));
+  return frame(
+    scale,
+    ticks,
+    h(
+      "svg.lines",
+      { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true },
+      paths,
+    ),
+  );
 }
 
 function frame(scale, ticks, plot) {
   const grid = scale.labels.map((label) => h("div", {}, h("span", {}, label)));
   const axis = ticks.map(([text, share]) => h("span", { style: `left:${100 * share}%` }, text));
-  return h("div.chart", {}, h("div.grid", { "aria-hidden": true }, grid), plot, h("div.ticks", { "aria-hidden": true }, axis));
+  return h(
+    "div.chart",
+    {},
+    h("div.grid", { "aria-hidden": true }, grid),
+    plot,
+    h("div.ticks", { "aria-hidden": true }, axis),
+  );
 }
 
 function moveFocus(event) {
   const bars = [...event.currentTarget.querySelectorAll("[href]")];
   const at = bars.indexOf(event.target);
-  const next = bars[{ ArrowLeft: at - 1, ArrowRight: at + 1, Home: 0, End: bars.length - 1 }[event.key]];
+  const next =
+    bars[{ ArrowLeft: at - 1, ArrowRight: at + 1, Home: 0, End: bars.length - 1 }[event.key]];
   if (next && !event.altKey) {
     event.preventDefault();
     next.focus();

@@ -3,28 +3,85 @@
 import { get, path } from "./api.js";
 import { h } from "./dom.js";
 import { duration, number, plural } from "./format.js";
-import { badge, card, counts, empty, failure, figures, heading, mono, muted, notice, table, toolbar, topicMenu } from "./widgets.js";
+import {
+  badge,
+  card,
+  counts,
+  empty,
+  failure,
+  figures,
+  heading,
+  mono,
+  muted,
+  notice,
+  table,
+  toolbar,
+  topicMenu,
+} from "./widgets.js";
 
 export async function cluster(params) {
   const [state, { topics }] = await Promise.all([get("/cluster"), get("/topics")]);
   const topic = params.topic ?? topics[0]?.name;
   const problems = state.problems ?? [];
-  const health = problems.length ? badge(plural(problems.length, "problem"), toneOf(problems[0])) : badge("healthy", "good");
+  const health = problems.length
+    ? badge(plural(problems.length, "problem"), toneOf(problems[0]))
+    : badge("healthy", "good");
   return [
     heading(["Cluster ", health], `${state.cluster_id}, as seen by ${state.answered_by}`),
-    h("div.notices", {}, problems.map((one) => notice([h("strong", {}, [one.kind.replaceAll("_", " "), one.node, one.topic].filter(Boolean).join(" · ")), " ", one.message], toneOf(one)))),
-    figures({ Partitions: number(state.partitions), "Without a leader": number(state.leaderless), "Under-replicated": number(state.behind), "Being reassigned": number(state.moving) }),
-    card("Nodes", null, table(state.nodes, [
-      ["Node", (node) => h("strong", {}, node.name)],
-      ["State", nodeState],
-      ["Role", (node) => (node.name === state.leader ? "controller" : node.votes ? "voter" : "non-voter")],
-      ["Address", (node) => mono(node.address)],
-      ["Rack", (node) => node.rack || muted("–")],
-      ["Version", (node) => node.version || muted("–")],
-      ["Heartbeat", (node) => (node.silent_ms === null ? muted("–") : `${duration(node.silent_ms)} ago`), "number"],
-      counts("Leads", "led"), counts("Replicas", "copies"),
-    ])),
-    card("Replicas", topic && topicMenu(topics, topic, "cluster", "Choose a topic"), topic ? await replicas(topic).catch(failure) : empty("No topics", "A topic's replicas appear here.")),
+    h(
+      "div.notices",
+      {},
+      problems.map((one) =>
+        notice(
+          [
+            h(
+              "strong",
+              {},
+              [one.kind.replaceAll("_", " "), one.node, one.topic].filter(Boolean).join(" · "),
+            ),
+            " ",
+            one.message,
+          ],
+          toneOf(one),
+        ),
+      ),
+    ),
+    figures({
+      Partitions: number(state.partitions),
+      "Without a leader": number(state.leaderless),
+      "Under-replicated": number(state.behind),
+      "Being reassigned": number(state.moving),
+    }),
+    card(
+      "Nodes",
+      null,
+      table(state.nodes, [
+        ["Node", (node) => h("strong", {}, node.name)],
+        ["State", nodeState],
+        [
+          "Role",
+          (node) =>
+            node.name === state.leader ? "controller" : node.votes ? "voter" : "non-voter",
+        ],
+        ["Address", (node) => mono(node.address)],
+        ["Rack", (node) => node.rack || muted("–")],
+        ["Version", (node) => node.version || muted("–")],
+        [
+          "Heartbeat",
+          (node) => (node.silent_ms === null ? muted("–") : `${duration(node.silent_ms)} ago`),
+          "number",
+        ],
+        counts("Leads", "led"),
+        counts("Replicas", "copies"),
+      ]),
+    ),
+    card(
+      "Replicas",
+      topic && topicMenu(topics, topic, "cluster", "Choose a topic"),
+      topic
+        ? await replicas(topic).catch(failure)
+        : empty("No topics", "A topic's replicas appear here."),
+    ),
   ];
 }
 
@@ -46,6 +103,10 @@ async function replicas(topic) {
 }
 
 function replica({ node, in_sync, leaving, lag_bytes }) {
-  const notes = [in_sync ? "in sync" : "out of sync", leaving && "leaving", lag_bytes && `${plural(lag_bytes, "byte")} behind`];
+  const notes = [
+    in_sync ? "in sync" : "out of sync",
+    leaving && "leaving",
+    lag_bytes && `${plural(lag_bytes, "byte")} behind`,
+  ];
   return badge(`${node}: ${notes.filter(Boolean).join(", ")}`, in_sync ? "good" : "warn");
 }

@@ -17,9 +17,25 @@ export async function confirm(action) {
   const { verb, noun } = action;
   const title = h("h2", { id: "question", "aria-live": "polite" }, "Counting…");
   const message = h("p.notice.bad", { role: "alert" });
-  const submit = h(action.isFinal ? "button.destroy" : "button.primary", { disabled: true }, `Yes, ${verb.toLowerCase()}`);
-  const tools = toolbar(button("Close", () => dialog.close()), submit);
-  const form = h("form", { onsubmit: submitted(run) }, title, h("p.subject", {}, action.subject), h("p.muted", {}, action.effect), action.fields, message, tools);
+  const submit = h(
+    action.isFinal ? "button.destroy" : "button.primary",
+    { disabled: true },
+    `Yes, ${verb.toLowerCase()}`,
+  );
+  const tools = toolbar(
+    button("Close", () => dialog.close()),
+    submit,
+  );
+  const form = h(
+    "form",
+    { onsubmit: submitted(run) },
+    title,
+    h("p.subject", {}, action.subject),
+    h("p.muted", {}, action.effect),
+    action.fields,
+    message,
+    tools,
+  );
   const dialog = h("dialog", { "aria-labelledby": "question" }, form);
   let total = 0;
 
@@ -50,7 +66,9 @@ export async function confirm(action) {
   try {
     const { count, more } = (await action.count?.()) ?? { count: 1 };
     submit.disabled = !count && !more;
-    title.textContent = submit.disabled ? `No ${noun}s match` : `${verb} ${more ? "at least " : ""}${plural(count, noun)}?`;
+    title.textContent = submit.disabled
+      ? `No ${noun}s match`
+      : `${verb} ${more ? "at least " : ""}${plural(count, noun)}?`;
   } catch (error) {
     title.textContent = error.needs ? "No permission" : "Could not count";
     report(error.message);
@@ -58,7 +76,8 @@ export async function confirm(action) {
 }
 
 /** Make an action's `count` from a route that supports dry runs. */
-export const dryRun = (route, selection) => () => request("POST", route, { ...selection, dry_run: true });
+export const dryRun = (route, selection) => () =>
+  request("POST", route, { ...selection, dry_run: true });
 
 function toast(text) {
   const element = document.getElementById("toast");

@@ -5,20 +5,44 @@ import { confirm, dryRun } from "./confirm.js";
 import { h } from "./dom.js";
 import { content, inputTime, moment, plural } from "./format.js";
 import { dueOn } from "./timeline.js";
-import { badge, button, card, empty, failure, field, go, heading, href, link, mono, muted, omissions, pager, select, submitted, table, time, topicMenu } from "./widgets.js";
+import {
+  badge,
+  button,
+  card,
+  empty,
+  failure,
+  field,
+  go,
+  heading,
+  href,
+  link,
+  mono,
+  muted,
+  omissions,
+  pager,
+  select,
+  submitted,
+  table,
+  time,
+  topicMenu,
+} from "./widgets.js";
 
 export const PREVIEW_BYTES = 120;
 const PAYLOAD_BYTES = 4096;
 
 const stateBadge = ({ state }) => badge(state, { pending: "info", fired: "good" }[state]);
 const keyOf = ({ key, key_base64 }) => ({ key, key_base64 });
-export const eventLink = (topic, event, text = event.message_id) => mono(link(text, "event", { topic, id: event.message_id, ...keyOf(event) }));
+export const eventLink = (topic, event, text = event.message_id) =>
+  mono(link(text, "event", { topic, id: event.message_id, ...keyOf(event) }));
 
 export async function events(params) {
   const data = await overview();
   const results = params.q && params.by !== "key" ? findById : listPending;
   return [
-    heading("Events", "Pending events in order of due time. A search by id also finds fired and cancelled ones."),
+    heading(
+      "Events",
+      "Pending events in order of due time. A search by id also finds fired and cancelled ones.",
+    ),
     filters(data.topics, params),
     await results(data, params).catch(failure),
   ];
@@ -26,42 +50,114 @@ export async function events(params) {
 
 function filters(topics, params) {
   // An unchanged field keeps its exact time, which a local time does not identify when DST ends.
-  const bound = (fields, name) => fields[name] && (Date.parse(fields[name]) === Date.parse(inputTime(params[name])) ? params[name] : Date.parse(fields[name]));
-  const search = (fields) => go("events", { ...fields, by: fields.q && fields.by, start: bound(fields, "start"), end: bound(fields, "end") });
-  const timeInput = (name) => h("input", { name, type: "datetime-local", step: 1, value: inputTime(params[name]) });
-  return h("form.filters", { onsubmit: submitted(search) },
+  const bound = (fields, name) =>
+    fields[name] &&
+    (Date.parse(fields[name]) === Date.parse(inputTime(params[name]))
+      ? params[name]
+      : Date.parse(fields[name]));
+  const search = (fields) =>
+    go("events", {
+      ...fields,
+      by: fields.q && fields.by,
+      start: bound(fields, "start"),
+      end: bound(fields, "end"),
+    });
+  const timeInput = (name) =>
+    h("input", { name, type: "datetime-local", step: 1, value: inputTime(params[name]) });
+  return h(
+    "form.filters",
+    { onsubmit: submitted(search) },
     field("Topic", topicMenu(topics, params.topic)),
-    field("Search by", select({ name: "by" }, [["id", "Id"], ["key", "Key"]], params.by)),
+    field(
+      "Search by",
+      select(
+        { name: "by" },
+        [
+          ["id", "Id"],
+          ["key", "Key"],
+        ],
+        params.by,
+      ),
+    ),
     field("Exact value", h("input.wide", { name: "q", value: params.q, autocomplete: "off" })),
-    field("Due from", timeInput("start")), field("Due before", timeInput("end")), h("button.primary", {}, "Search"));
+    field("Due from", timeInput("start")),
+    field("Due before", timeInput("end")),
+    h("button.primary", {}, "Search"),
+  );
 }
 
 async function findById({ topics }, params) {
-  const found = await eachTopic(params.topic ? [params.topic] : topics.map(({ name }) => name), async (topic) => {
-    try {
-      const event = await get(path`/topics/${topic}/events/${params.q}`, { max_payload: PREVIEW_BYTES });
-      return card(topic, null, eventTable(topic, [event]));
-    } catch (error) {
-      if (error.status !== 404) throw error;
-    }
-  });
-  const byKey = h("a.button", { href: href("events", { ...params, by: "key" }) }, "Search by key instead");
-  return [omissions(found), found.rows.length ? found.rows : empty("No event has this id", "The ids of finished events are kept for the topic's deduplication window.", byKey)];
+  const found = await eachTopic(
+    params.topic ? [params.topic] : topics.map(({ name }) => name),
+    async (topic) => {
+      try {
+        const event = await get(path`/topics/${topic}/events/${params.q}`, {
+          max_payload: PREVIEW_BYTES,
+        });
+        return card(topic, null, eventTable(topic, [event]));
+      } catch (error) {
+        if (error.status !== 404) throw error;
+      }
+    },
+  );
+  const byKey = h(
+    "a.button",
+    { href: href("events", { ...params, by: "key" }) },
+    "Search by key instead",
+  );
+  return [
+    omissions(found),
+    found.rows.length
+      ? found.rows
+      : empty(
+          "No event has this id",
+          "The ids of finished events are kept for the topic's deduplication window.",
+          byKey,
+        ),
+  ];
 }
 
 async function listPending({ axes, topics }, params) {
-  const filter = { start: params.start && Number(params.start), end: params.end && Number(params.end), key: params.q };
-  if ([filter.start, filter.end].some(Number.isNaN)) throw new Error("The start and end in the URL must be epoch milliseconds.");
+  const filter = {
+    start: params.start && Number(params.start),
+    end: params.end && Number(params.end),
+    key: params.q,
+  };
+  if ([filter.start, filter.end].some(Number.isNaN))
+    throw new Error("The start and end in the URL must be epoch milliseconds.");
   const known = new Map(topics.map((topic) => [topic.name, knownCount(axes, topic, filter)]));
-  const names = params.topic ? [params.topic] : [...known.keys()].filter((name) => known.get(name) !== 0);
+  const names = params.topic
+    ? [params.topic]
+    : [...known.keys()].filter((name) => known.get(name) !== 0);
   const found = await eachTopic(names, async (topic) => {
-    const page = await get(path`/topics/${topic}/events`, { ...filter, cursor: params.cursor, limit: params.topic ? 50 : 5, max_payload: PREVIEW_BYTES });
+    const page = await get(path`/topics/${topic}/events`, {
+      ...filter,
+      cursor: params.cursor,
+      limit: params.topic ? 50 : 5,
+      max_payload: PREVIEW_BYTES,
+    });
     if (!page.events.length && !page.next) return null;
     const count = page.next || params.cursor ? known.get(topic) : page.events.length;
-    const more = params.topic ? pager("events", params, page.next) : page.next && h("div.pager", {}, link(`Show all in ${topic}`, "events", { ...params, topic }));
-    return card([topic, " ", count > 0 && muted(plural(count, "event"))], bulkActions(topic, filter), eventTable(topic, page.events), more);
+    const more = params.topic
+      ? pager("events", params, page.next)
+      : page.next &&
+        h("div.pager", {}, link(`Show all in ${topic}`, "events", { ...params, topic }));
+    return card(
+      [topic, " ", count > 0 && muted(plural(count, "event"))],
+      bulkActions(topic, filter),
+      eventTable(topic, page.events),
+      more,
+    );
   });
-  return [omissions(found), found.rows.length ? found.rows : empty("No pending events match", "They may have fired already. Try a wider time range or another topic.")];
+  return [
+    omissions(found),
+    found.rows.length
+      ? found.rows
+      : empty(
+          "No pending events match",
+          "They may have fired already. Try a wider time range or another topic.",
+        ),
+  ];
 }
 
 /** Return the number of matching events if the timeline's counters have it. */
@@ -69,63 +165,137 @@ function knownCount(axes, topic, { start, end, key }) {
   if (topic.unknown) return undefined;
   if (!topic.pending || !(start || end || key)) return topic.pending;
   const axis = axes.find(({ step_ms }) => step_ms === end - start);
-  return axis && !key ? dueOn(axes, axis, topic)[(start - axis.start_ms) / axis.step_ms] : undefined;
+  return axis && !key
+    ? dueOn(axes, axis, topic)[(start - axis.start_ms) / axis.step_ms]
+    : undefined;
 }
 
-const eventTable = (topic, rows) => table(rows, [
-  ["Id", (event) => eventLink(topic, event), "fifth"],
-  ["State", stateBadge, "narrow"],
-  ["Due", (event) => time(event.schedule_ts), "quarter"],
-  ["Key", (event) => mono(content(event, "key")), "fifth"],
-  ["Payload", (event) => mono(content(event, "payload")), "rest"],
-]);
+const eventTable = (topic, rows) =>
+  table(rows, [
+    ["Id", (event) => eventLink(topic, event), "fifth"],
+    ["State", stateBadge, "narrow"],
+    ["Due", (event) => time(event.schedule_ts), "quarter"],
+    ["Key", (event) => mono(content(event, "key")), "fifth"],
+    ["Payload", (event) => mono(content(event, "payload")), "rest"],
+  ]);
 
 export async function event(params) {
   const { topic, id } = params;
   const route = path`/topics/${topic}/events/${id}`;
   const found = await get(route, { ...keyOf(params), max_payload: PAYLOAD_BYTES });
   const target = route + query(keyOf(found));
-  const tools = actions("", { subject: `${id} in ${topic}` }, (when) => request("PATCH", target, when), () => request("DELETE", target));
-  const size = [plural(found.payload_bytes, "byte"), found.payload_base64 && ", in hexadecimal", found.payload_bytes > PAYLOAD_BYTES && "; the first 4 KiB are shown"];
-  const headers = Object.entries(found.meta ?? {}).map(([name, value]) => [name, typeof value === "string" ? value : JSON.stringify(value)]);
+  const tools = actions(
+    "",
+    { subject: `${id} in ${topic}` },
+    (when) => request("PATCH", target, when),
+    () => request("DELETE", target),
+  );
+  const size = [
+    plural(found.payload_bytes, "byte"),
+    found.payload_base64 && ", in hexadecimal",
+    found.payload_bytes > PAYLOAD_BYTES && "; the first 4 KiB are shown",
+  ];
+  const headers = Object.entries(found.meta ?? {}).map(([name, value]) => [
+    name,
+    typeof value === "string" ? value : JSON.stringify(value),
+  ]);
   return [
-    heading([h("bdi", {}, id), " ", stateBadge(found)], ["Event in ", link(topic, "events", { topic })], found.state === "pending" && tools),
-    h("div.pair", {},
-      card("Details", null, properties([
-        ["Due", time(found.schedule_ts)],
-        ["Published", time(found.published_ts)],
-        ["Expires", found.expires_ts ? time(found.expires_ts) : muted("never")],
-        ["Key", found.key ? link(found.key, "events", { topic, by: "key", q: found.key }) : content(found, "key") || muted("none")],
-        ["Partition", found.partition],
-        ["Offset", found.offset],
-      ])),
-      card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers"))),
+    heading(
+      [h("bdi", {}, id), " ", stateBadge(found)],
+      ["Event in ", link(topic, "events", { topic })],
+      found.state === "pending" && tools,
+    ),
+    h(
+      "div.pair",
+      {},
+      card(
+        "Details",
+        null,
+        properties([
+          ["Due", time(found.schedule_ts)],
+          ["Published", time(found.published_ts)],
+          ["Expires", found.expires_ts ? time(found.expires_ts) : muted("never")],
+          [
+            "Key",
+            found.key
+              ? link(found.key, "events", { topic, by: "key", q: found.key })
+              : content(found, "key") || muted("none"),
+          ],
+          ["Partition", found.partition],
+          ["Offset", found.offset],
+        ]),
+      ),
+      card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers")),
+    ),
     card("Payload", muted(size), h("pre", {}, content(found, "payload"))),
   ];
 }
 
-const properties = (pairs) => h("dl", {}, pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]));
+const properties = (pairs) =>
+  h(
+    "dl",
+    {},
+    pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]),
+  );
 
 function bulkActions(topic, filter) {
   const selection = { ...filter, all: true };
   const cancel = path`/topics/${topic}/cancel`;
-  const subject = [`All pending events in ${topic}`, filter.key && `with key ${filter.key}`, filter.start && `due from ${moment(filter.start)}`, filter.end && `due before ${moment(filter.end)}`].filter(Boolean).join("\n");
-  const move = (when) => request("POST", path`/topics/${topic}/reschedule`, { ...selection, ...when });
-  return actions(" all", { subject, count: dryRun(cancel, selection) }, move, () => request("POST", cancel, selection));
+  const subject = [
+    `All pending events in ${topic}`,
+    filter.key && `with key ${filter.key}`,
+    filter.start && `due from ${moment(filter.start)}`,
+    filter.end && `due before ${moment(filter.end)}`,
+  ]
+    .filter(Boolean)
+    .join("\n");
+  const move = (when) =>
+    request("POST", path`/topics/${topic}/reschedule`, { ...selection, ...when });
+  return actions(" all", { subject, count: dryRun(cancel, selection) }, move, () =>
+    request("POST", cancel, selection),
+  );
 }
 
 function actions(suffix, scope, move, cancel) {
   const ask = (action) => confirm({ noun: "event", ...scope, ...action });
   return [
-    button(`Fire${suffix} now`, () => ask({ verb: "Fire", done: "Fired", effect: "Delivery starts at once. This cannot be undone.", run: () => move({ at: "now" }) })),
-    button(`Reschedule${suffix}`, () => ask({
-      verb: "Reschedule", done: "Rescheduled", effect: "Give either a delay or a time. A time in the past fires at once.",
-      fields: [field("Delay from now", h("input", { name: "after", placeholder: "10m, 2h, 3d", autocomplete: "off" })), field("Time", h("input", { name: "at", type: "datetime-local" }))],
-      run: ({ after, at }) => {
-        if (!after === !at) throw new Error("Fill in exactly one of the two fields.");
-        return move(after ? { after } : { at: Date.parse(at) });
-      },
-    })),
-    button(`Cancel${suffix || " event"}`, () => ask({ verb: "Cancel", done: "Cancelled", isFinal: true, effect: "A cancelled event never fires. This cannot be undone.", run: cancel }), "danger"),
+    button(`Fire${suffix} now`, () =>
+      ask({
+        verb: "Fire",
+        done: "Fired",
+        effect: "Delivery starts at once. This cannot be undone.",
+        run: () => move({ at: "now" }),
+      }),
+    ),
+    button(`Reschedule${suffix}`, () =>
+      ask({
+        verb: "Reschedule",
+        done: "Rescheduled",
+        effect: "Give either a delay or a time. A time in the past fires at once.",
+        fields: [
+          field(
+            "Delay from now",
+            h("input", { name: "after", placeholder: "10m, 2h, 3d", autocomplete: "off" }),
+          ),
+          field("Time", h("input", { name: "at", type: "datetime-local" })),
+        ],
+        run: ({ after, at }) => {
+          if (!after === !at) throw new Error("Fill in exactly one of the two fields.");
+          return move(after ? { after } : { at: Date.parse(at) });
+        },
+      }),
+    ),
+    button(
+      `Cancel${suffix || " event"}`,
+      () =>
+        ask({
+          verb: "Cancel",
+          done: "Cancelled",
+          isFinal: true,
+          effect: "A cancelled event never fires. This cannot be undone.",
+          run: cancel,
+        }),
+      "danger",
+    ),
   ];
 }

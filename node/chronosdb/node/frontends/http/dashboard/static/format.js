@@ -3,14 +3,22 @@
 import { now } from "./api.js";
 
 export const DAY_MS = 86_400_000;
-const UNITS = [["d", DAY_MS], ["h", 3_600_000], ["m", 60_000], ["s", 1000]];
+const UNITS = [
+  ["d", DAY_MS],
+  ["h", 3_600_000],
+  ["m", 60_000],
+  ["s", 1000],
+];
 const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 const DATE = { month: "short", day: "numeric" };
 
 const dateFormat = (options) => new Intl.DateTimeFormat("en", options).format;
 
 export const number = new Intl.NumberFormat("en").format;
-export const compact = new Intl.NumberFormat("en", { notation: "compact", maximumFractionDigits: 1 }).format;
+export const compact = new Intl.NumberFormat("en", {
+  notation: "compact",
+  maximumFractionDigits: 1,
+}).format;
 export const clock = dateFormat(CLOCK);
 export const date = dateFormat(DATE);
 export const minute = dateFormat({ ...DATE, ...CLOCK });

@@ -2,7 +2,22 @@
 
 import { eachTopic, get, overview, path } from "./api.js";
 import { duration, number, plural, sum } from "./format.js";
-import { badge, card, counts, empty, figures, heading, link, meter, mono, muted, notice, omissions, table, topicMenu } from "./widgets.js";
+import {
+  badge,
+  card,
+  counts,
+  empty,
+  figures,
+  heading,
+  link,
+  meter,
+  mono,
+  muted,
+  notice,
+  omissions,
+  table,
+  topicMenu,
+} from "./widgets.js";
 
 /** The internal group that records which dead letters were retried. */
 const REDRIVE_GROUP = "chronos.redrive";
@@ -13,19 +28,35 @@ const age = (ms) => (ms ? duration(ms) : muted("–"));
 export async function groups(params) {
   const { topics } = await overview();
   const weight = (topic) => sum(Object.values(topic.lag ?? {}).map((lag) => lag + 1));
-  const names = params.topic ? [params.topic] : topics.toSorted((a, b) => weight(b) - weight(a)).map(({ name }) => name);
-  const found = await eachTopic(names, async (topic) => (await get(path`/topics/${topic}/groups`)).groups.map((one) => ({ ...one, topic })));
-  const rows = found.rows.filter(({ name }) => name !== REDRIVE_GROUP).sort((a, b) => b.lag - a.lag);
+  const names = params.topic
+    ? [params.topic]
+    : topics.toSorted((a, b) => weight(b) - weight(a)).map(({ name }) => name);
+  const found = await eachTopic(names, async (topic) =>
+    (await get(path`/topics/${topic}/groups`)).groups.map((one) => ({ ...one, topic })),
+  );
+  const rows = found.rows
+    .filter(({ name }) => name !== REDRIVE_GROUP)
+    .sort((a, b) => b.lag - a.lag);
   const most = highestLag(rows);
   const columns = [
     ["Group", ({ topic, name }) => link(name, "group", { topic, name })],
-    ["Topic", (row) => row.topic], ["Mode", (row) => row.mode], ["Status", status],
-    counts("Members", "members"), counts("Lag", "lag"), ["", (row) => meter(row.lag, most), "fifth"],
+    ["Topic", (row) => row.topic],
+    ["Mode", (row) => row.mode],
+    ["Status", status],
+    counts("Members", "members"),
+    counts("Lag", "lag"),
+    ["", (row) => meter(row.lag, most), "fifth"],
   ];
   return [
-    heading("Consumer groups", "Lag counts the events that have fired and that a group has not finished.", topicMenu(topics, params.topic, "groups")),
+    heading(
+      "Consumer groups",
+      "Lag counts the events that have fired and that a group has not finished.",
+      topicMenu(topics, params.topic, "groups"),
+    ),
     omissions(found),
-    rows.length ? card(plural(rows.length, "group"), muted("Highest lag first"), table(rows, columns)) : empty("No consumer groups", "A group appears when its first consumer subscribes."),
+    rows.length
+      ? card(plural(rows.length, "group"), muted("Highest lag first"), table(rows, columns))
+      : empty("No consumer groups", "A group appears when its first consumer subscribes."),
   ];
 }
 
@@ -42,13 +73,38 @@ export async function group({ topic, name }) {
   return [
     heading([name, " ", badge(mode)], ["Consumer group of ", link(topic, "groups", { topic })]),
     unknown.length > 0 && notice(`Unavailable partitions are left out: ${unknown.join(", ")}.`),
-    figures({ Lag: total("lag"), "Oldest unfinished": age(Math.max(0, ...partitions.map((row) => row.lag_ms))), "In flight": total("leased"), "Waiting to retry": total("retrying") }),
-    card("Members", null, members.length
-      ? table(members, [["Client", (row) => mono(row.client)], ["Member", (row) => mono(row.member || String(row.id))], ["Partitions", (row) => mono(row.partitions.join(", "))], counts("In flight", "leased"), counts("Credits", "credits")])
-      : empty("No consumers are connected", "Fired events wait until one joins.")),
-    card("Partitions", null, table(partitions, [
-      ["Partition", (row) => row.partition], counts("Position", "position"), counts("End", "end"), counts("In flight", "leased"), counts("Retrying", "retrying"),
-      ["Oldest", (row) => age(row.lag_ms), "number"], counts("Lag", "lag"), ["", (row) => meter(row.lag, most), "fifth"],
-    ])),
+    figures({
+      Lag: total("lag"),
+      "Oldest unfinished": age(Math.max(0, ...partitions.map((row) => row.lag_ms))),
+      "In flight": total("leased"),
+      "Waiting to retry": total("retrying"),
+    }),
+    card(
+      "Members",
+      null,
+      members.length
+        ? table(members, [
+            ["Client", (row) => mono(row.client)],
+            ["Member", (row) => mono(row.member || String(row.id))],
+            ["Partitions", (row) => mono(row.partitions.join(", "))],
+            counts("In flight", "leased"),
+            counts("Credits", "credits"),
+          ])
+        : empty("No consumers are connected", "Fired events wait until one joins."),
+    ),
+    card(
+      "Partitions",
+      null,
+      table(partitions, [
+        ["Partition", (row) => row.partition],
+        counts("Position", "position"),
+        counts("End", "end"),
+        counts("In flight", "leased"),
+        counts("Retrying", "retrying"),
+        ["Oldest", (row) => age(row.lag_ms), "number"],
+        counts("Lag", "lag"),
+        ["", (row) => meter(row.lag, most), "fifth"],
+      ]),
+    ),
   ];
 }

@@ -4,7 +4,18 @@ import { get } from "./api.js";
 import { barChart, lineChart, linearScale, logScale, sparkline, swatch } from "./charts.js";
 import { h } from "./dom.js";
 import { DAY_MS, clock, compact, date, duration, minute, number, plural, sum } from "./format.js";
-import { card, counts, empty, heading, href, link, muted, notice, pager, table } from "./widgets.js";
+import {
+  card,
+  counts,
+  empty,
+  heading,
+  href,
+  link,
+  muted,
+  notice,
+  pager,
+  table,
+} from "./widgets.js";
 
 const COLORS = 8;
 const OTHER = "var(--other)";
@@ -33,16 +44,30 @@ export async function timeline(params) {
   const topics = data.topics
     .filter((topic) => params.topic || topic.pending || !topic.name.endsWith(".dlq"))
     .sort((a, b) => b.pending - a.pending)
-    .map((topic) => ({ ...topic, shown: dueOn(axes, axis, topic), letters: letters.get(`${topic.name}.dlq`) }));
+    .map((topic) => ({
+      ...topic,
+      shown: dueOn(axes, axis, topic),
+      letters: letters.get(`${topic.name}.dlq`),
+    }));
   for (const { name, pending } of topics) {
-    if (pending && !colors.has(name) && colors.size < COLORS) colors.set(name, `var(--series-${colors.size})`);
+    if (pending && !colors.has(name) && colors.size < COLORS)
+      colors.set(name, `var(--series-${colors.size})`);
   }
   const pending = plural(sum(topics.map((topic) => topic.pending)), "pending event");
   return [
-    heading("Timeline", `${pending} in ${params.topic ?? plural(topics.length, "topic")}`,
-      params.topic && h("a.button", { href: href("timeline", { range: params.range }) }, "All topics"), h("span.live", {}, "Live")),
+    heading(
+      "Timeline",
+      `${pending} in ${params.topic ?? plural(topics.length, "topic")}`,
+      params.topic &&
+        h("a.button", { href: href("timeline", { range: params.range }) }, "All topics"),
+      h("span.live", {}, "Live"),
+    ),
     warnings(data.topics),
-    h("div.tiles", {}, axes.map((one) => rangeTile(axes, one, topics, params, one === axis))),
+    h(
+      "div.tiles",
+      {},
+      axes.map((one) => rangeTile(axes, one, topics, params, one === axis)),
+    ),
     dueChart(axis, topics),
     activityCharts(data),
     topicTable(axis, topics, params),
@@ -51,31 +76,60 @@ export async function timeline(params) {
 
 function firstSteps() {
   const commands = "chronos topic create orders\nchronos publish orders hello --after 10m";
-  return empty("No topics yet", "There is no topic that you may see. Create one and schedule an event:", h("pre", {}, commands));
+  return empty(
+    "No topics yet",
+    "There is no topic that you may see. Create one and schedule an event:",
+    h("pre", {}, commands),
+  );
 }
 
 function warnings(topics) {
   const unknown = sum(topics.map((topic) => topic.unknown));
   const late = topics.find((topic) => topic.pending && topic.overdue_ms > OVERDUE_MS);
-  return h("div.notices", {},
-    unknown > 0 && notice([`${plural(unknown, "partition")} did not report, so the counts may be too low. `, link("Check the cluster", "cluster")]),
-    late && notice(`Events in ${late.name} have been waiting to fire for ${duration(late.overdue_ms)}.`));
+  return h(
+    "div.notices",
+    {},
+    unknown > 0 &&
+      notice([
+        `${plural(unknown, "partition")} did not report, so the counts may be too low. `,
+        link("Check the cluster", "cluster"),
+      ]),
+    late &&
+      notice(`Events in ${late.name} have been waiting to fire for ${duration(late.overdue_ms)}.`),
+  );
 }
 
 function rangeTile(axes, axis, topics, params, isChosen) {
   const rows = topics.map((topic) => dueOn(axes, axis, topic));
   const totals = Array.from({ length: axis.size }, (_, i) => sum(rows.map((row) => row[i])));
-  return h("a.tile", { href: href("timeline", { ...params, range: axis.name }), "aria-current": isChosen },
-    muted(`Next ${axis.name}`), h("b", {}, number(sum(totals))), sparkline(totals, isChosen ? "var(--series-0)" : OTHER));
+  return h(
+    "a.tile",
+    { href: href("timeline", { ...params, range: axis.name }), "aria-current": isChosen },
+    muted(`Next ${axis.name}`),
+    h("b", {}, number(sum(totals))),
+    sparkline(totals, isChosen ? "var(--series-0)" : OTHER),
+  );
 }
 
 function dueChart(axis, topics) {
   const title = `Due per ${BUCKETS[axis.name]}`;
   const active = topics.filter((topic) => sum(topic.shown));
-  if (!active.length) return card(title, null, empty(`Nothing is due in the next ${axis.name}`, "Scheduled events appear here within seconds."));
-  const series = [...Map.groupBy(active, colorOf)].sort(([a], [b]) => a.localeCompare(b)).map(([color, members]) => ({
-    color, members, name: members.length === 1 ? members[0].name : `${members.length} other topics`,
-  }));
+  if (!active.length)
+    return card(
+      title,
+      null,
+      empty(
+        `Nothing is due in the next ${axis.name}`,
+        "Scheduled events appear here within seconds.",
+      ),
+    );
+  const series = [...Map.groupBy(active, colorOf)]
+    .sort(([a], [b]) => a.localeCompare(b))
+    .map(([color, members]) => ({
+      color,
+      members,
+      name: members.length === 1 ? members[0].name : `${members.length} other topics`,
+    }));
   const isDaily = axis.step_ms >= DAY_MS;
   const every = { hour: 5, day: 4, month: 3, year: 5 }[axis.name];
   const buckets = Array.from({ length: axis.size }, (_, i) => {
@@ -87,24 +141,51 @@ function dueChart(axis, topics) {
       title: `${minute(start)} – ${isDaily ? minute(end) : clock(end)}`,
       tick: i ? hasTick && (isDaily ? date : clock)(start) : "now",
       href: href("events", { topic: present.length === 1 ? present[0].name : null, start, end }),
-      parts: series.map((one) => ({ ...one, count: sum(one.members.map((topic) => topic.shown[i])) })).filter((part) => part.count),
+      parts: series
+        .map((one) => ({ ...one, count: sum(one.members.map((topic) => topic.shown[i])) }))
+        .filter((part) => part.count),
     };
   });
-  return card(title, series.map(({ name, color }) => h("span.key", {}, swatch(color), name)), barChart(buckets));
+  return card(
+    title,
+    series.map(({ name, color }) => h("span.key", {}, swatch(color), name)),
+    barChart(buckets),
+  );
 }
 
 function activityCharts({ activity, now_ms }) {
   const chart = (title, lines, scale, format, idle) => {
     const hasData = activity.some((period) => lines[0].value(period) !== null);
-    if (!hasData) return card(title, null, h("div.idle", {}, activity.length ? idle : "Measuring…"));
-    const keys = lines.map(({ name, color, value }) => h("span.key", {}, swatch(color), name, h("b", {}, format(value(activity.at(-1))))));
+    if (!hasData)
+      return card(title, null, h("div.idle", {}, activity.length ? idle : "Measuring…"));
+    const keys = lines.map(({ name, color, value }) =>
+      h("span.key", {}, swatch(color), name, h("b", {}, format(value(activity.at(-1))))),
+    );
     return card(title, keys, lineChart(activity, now_ms, lines, scale));
   };
   const percentile = (name, color) => ({ name, color, value: (period) => period[`${name}_ms`] });
-  const rate = (name, color) => ({ name, color, value: (period) => (1000 * period[name]) / period.duration_ms });
-  return h("div.pair", {},
-    chart("Delivery lateness", [percentile("p99", "var(--series-2)"), percentile("p50", "var(--series-0)")], logScale, latenessBound, "No recent deliveries"),
-    chart("Events per second", [rate("published", "var(--series-0)"), rate("fired", "var(--series-1)")], linearScale, compact));
+  const rate = (name, color) => ({
+    name,
+    color,
+    value: (period) => (1000 * period[name]) / period.duration_ms,
+  });
+  return h(
+    "div.pair",
+    {},
+    chart(
+      "Delivery lateness",
+      [percentile("p99", "var(--series-2)"), percentile("p50", "var(--series-0)")],
+      logScale,
+      latenessBound,
+      "No recent deliveries",
+    ),
+    chart(
+      "Events per second",
+      [rate("published", "var(--series-0)"), rate("fired", "var(--series-1)")],
+      linearScale,
+      compact,
+    ),
+  );
 }
 
 function latenessBound(ms) {
@@ -115,14 +196,26 @@ function latenessBound(ms) {
 function topicTable(axis, topics, params) {
   const first = Number(params.cursor) || 0;
   const next = first + PAGE_ROWS < topics.length && first + PAGE_ROWS;
-  const linked = (count, view, topic) => (count ? link(number(count), view, { topic: topic.name }) : muted(count ?? "–"));
-  return card("Topics", null, table(topics.slice(first, first + PAGE_ROWS), [
-    ["Topic", (t) => [swatch(colorOf(t)), link(t.name, "timeline", { range: params.range, topic: t.name })]],
-    [`Next ${axis.name}`, (t) => sparkline(t.shown, colorOf(t))],
-    ["Due", (t) => number(sum(t.shown)), "number"],
-    ["Pending", (t) => linked(t.pending, "events", t), "number"],
-    ["Highest lag", (t) => linked(Math.max(0, ...Object.values(t.lag)), "groups", t), "number"],
-    ["Dead letters", (t) => linked(t.letters, "dead-letters", t), "number"],
-    counts("Partitions", "partitions"),
-  ]), pager("timeline", params, next));
+  const linked = (count, view, topic) =>
+    count ? link(number(count), view, { topic: topic.name }) : muted(count ?? "–");
+  return card(
+    "Topics",
+    null,
+    table(topics.slice(first, first + PAGE_ROWS), [
+      [
+        "Topic",
+        (t) => [
+          swatch(colorOf(t)),
+          link(t.name, "timeline", { range: params.range, topic: t.name }),
+        ],
+      ],
+      [`Next ${axis.name}`, (t) => sparkline(t.shown, colorOf(t))],
+      ["Due", (t) => number(sum(t.shown)), "number"],
+      ["Pending", (t) => linked(t.pending, "events", t), "number"],
+      ["Highest lag", (t) => linked(Math.max(0, ...Object.values(t.lag)), "groups", t), "number"],
+      ["Dead letters", (t) => linked(t.letters, "dead-letters", t), "number"],
+      counts("Partitions", "partitions"),
+    ]),
+    pager("timeline", params, next),
+  );
 }

@@ -25,33 +25,53 @@ export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, {}, text)
 export const notice = (text, tone = "warn") => h(`p.notice.${tone}`, {}, text);
 export const field = (label, input) => h("label", {}, h("span", {}, label), input);
 export const toolbar = (...tools) => h("div.tools", {}, tools);
-export const button = (text, onclick, tone = "plain") => h(`button.${tone}`, { type: "button", onclick }, text);
-export const meter = (value, most) => h("span.meter", {}, h("i", { style: `width:${(100 * value) / (most || 1)}%` }));
+export const button = (text, onclick, tone = "plain") =>
+  h(`button.${tone}`, { type: "button", onclick }, text);
+export const meter = (value, most) =>
+  h("span.meter", {}, h("i", { style: `width:${(100 * value) / (most || 1)}%` }));
 
 export function time(ms) {
   const iso = new Date(ms).toJSON();
   return iso ? h("time", { datetime: iso, title: iso }, moment(ms), " ", muted(relative(ms))) : ms;
 }
 
-export const heading = (title, about, ...tools) => h("div.heading", {}, h("div", {}, h("h1", {}, title), h("p.muted", {}, about)), toolbar(tools));
+export const heading = (title, about, ...tools) =>
+  h("div.heading", {}, h("div", {}, h("h1", {}, title), h("p.muted", {}, about)), toolbar(tools));
 
-export const card = (title, tools, ...body) => h("section.card", {}, h("div.title", {}, h("h2", {}, title), toolbar(tools)), body);
+export const card = (title, tools, ...body) =>
+  h("section.card", {}, h("div.title", {}, h("h2", {}, title), toolbar(tools)), body);
 
-export const empty = (title, text, ...more) => h("div.empty", {}, h("h3", {}, title), h("p", {}, text), more);
+export const empty = (title, text, ...more) =>
+  h("div.empty", {}, h("h3", {}, title), h("p", {}, text), more);
 
 /** Show labelled figures side by side. */
-export const figures = (values) => h("div.tiles", {}, Object.entries(values).map(([label, value]) => h("div.tile", {}, muted(label), h("b", {}, value))));
+export const figures = (values) =>
+  h(
+    "div.tiles",
+    {},
+    Object.entries(values).map(([label, value]) =>
+      h("div.tile", {}, muted(label), h("b", {}, value)),
+    ),
+  );
 
 /** Build a table. A column is [title, function from row to cell, optional class]. */
 export function table(rows, columns) {
   const head = columns.map(([title, , kind]) => h("th", { scope: "col", class: kind }, title));
   const cells = (row) => columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row)));
   const body = rows.map((row) => h("tr", {}, cells(row)));
-  return h("div.scroll", {}, h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)));
+  return h(
+    "div.scroll",
+    {},
+    h("table", {}, h("thead", {}, h("tr", {}, head)), h("tbody", {}, body)),
+  );
 }
 
 /** Make a table column for a numeric property. */
-export const counts = (title, name) => [title, (row) => (row[name] ? number(row[name]) : muted(row[name] ?? "–")), "number"];
+export const counts = (title, name) => [
+  title,
+  (row) => (row[name] ? number(row[name]) : muted(row[name] ?? "–")),
+  "number",
+];
 
 export function pager(view, params, next) {
   if (!next && !params.cursor) return null;
@@ -59,7 +79,12 @@ export function pager(view, params, next) {
   return h("div.pager", {}, params.cursor && page("First page"), next && page("Next page", next));
 }
 
-export const select = (attributes, options, chosen) => h("select", attributes, options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)));
+export const select = (attributes, options, chosen) =>
+  h(
+    "select",
+    attributes,
+    options.map(([value, text]) => h("option", { value, selected: value === chosen }, text)),
+  );
 
 /** Build a topic menu. With a `view`, choosing a topic opens that view for it. */
 export function topicMenu(topics, chosen, view, none = "All topics") {
@@ -72,13 +97,24 @@ export function topicMenu(topics, chosen, view, none = "All topics") {
 export function failure(error) {
   if (error.status === 401) throw error;
   if (error.needs) {
-    return empty("No permission", ["This needs the grant ", h("code", {}, error.needs), ". An administrator can add it with ", h("code", {}, "chronos auth grant"), "."]);
+    return empty("No permission", [
+      "This needs the grant ",
+      h("code", {}, error.needs),
+      ". An administrator can add it with ",
+      h("code", {}, "chronos auth grant"),
+      ".",
+    ]);
   }
   if (error.status === 404) return empty("Not found", error.message);
   return empty("Could not load this", error.message, button("Try again", refresh));
 }
 
 /** Tell which topics are missing from a result of `eachTopic`. */
-export const omissions = ({ errors, total }) => h("div.notices", {},
-  total > TOPICS_MAX && notice(`This covers ${TOPICS_MAX} of ${number(total)} topics. Choose a topic to see others.`),
-  errors.length > 0 && notice(`${plural(errors.length, "topic")} left out: ${errors[0].message}`));
+export const omissions = ({ errors, total }) =>
+  h(
+    "div.notices",
+    {},
+    total > TOPICS_MAX &&
+      notice(`This covers ${TOPICS_MAX} of ${number(total)} topics. Choose a topic to see others.`),
+    errors.length > 0 && notice(`${plural(errors.length, "topic")} left out: ${errors[0].message}`),
+  );

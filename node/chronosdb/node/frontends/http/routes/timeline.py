@@ -1,0 +1,27 @@
+"""The endpoint behind the dashboard's first screen."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from chronosdb.node.frontends.http.call import Call
+from chronosdb.node.frontends.http.endpoint import Routes
+from chronosdb.node.frontends.http.models import Input, Name
+from chronosdb.wire import messages as m
+
+routes: Final = Routes("Cluster")
+
+
+class TimelineQuery(Input):
+    """One topic. The default is every topic that the caller may describe."""
+
+    topic: Name | None = None
+
+
+@routes.get("/timeline")
+async def get_timeline(call: Call, query: TimelineQuery) -> m.Timeline:
+    """Get the cluster's pending events by topic and due time, and its recent lateness.
+
+    The figures come from counters, and are collected at most every two seconds.
+    """
+    return await call.session.timeline(query.topic)
