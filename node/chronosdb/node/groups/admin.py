@@ -26,6 +26,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups import merge
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.coordinator import Coordinator
+from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.groups.leaders import request_leaders
 from chronosdb.node.groups.local import LocalGroups
 from chronosdb.node.groups.reports import GroupKey
@@ -158,7 +159,10 @@ class GroupAdmin:
     async def _reset(
         self, topic: str, name: str, to: str | int, *, force: bool
     ) -> list[m.GroupMove]:
-        async with self._locked(topic, name, force=force, hint=_FORCE_HINT) as lock:
+        hint = _FORCE_HINT
+        if self._broker.group(topic, name).mode == KAFKA_MODE:
+            force, hint = False, ", because Kafka consumers would commit over the reset"
+        async with self._locked(topic, name, force=force, hint=hint) as lock:
             moves = await self._reset_cursors(topic, name, to, lock)
         logger.info("group %s of topic %s was reset to %s", name, topic, to)
         return moves
@@ -209,7 +213,6 @@ class GroupAdmin:
             async with self._consumers.changing.exclusive((topic, name)):
                 self._broker.group(topic, name)  # The previous holder may have deleted the group.
                 _check_no_members(lock, len(self._local.member_names(topic, name)), hint)
-                self._local.evict_kafka_members(topic, name)
                 yield lock
             return
         locked_nodes = self._fanout.nodes()
@@ -301,7 +304,6 @@ class GroupAdmin:
             if message.force or not members:
                 owner_exists = partial(self._fanout.has_node, peer)
                 self._consumers.locks.put(key, message.token, message.for_ms / 1000, owner_exists)
-                self._local.evict_kafka_members(*key)
         return f.GroupLocked(members)
 
     async def _serve_unlock(self, _peer: str, message: f.UnlockGroup) -> m.Done:

@@ -34,11 +34,6 @@ class LocalGroups:
         kafka = self._coordinator.members(topic, name)
         return [*self._consumers.members(topic, name), *(member.member_id for member in kafka)]
 
-    def evict_kafka_members(self, topic: str, name: str) -> None:
-        """Make a group's Kafka members rejoin, as they would otherwise commit over a reset."""
-        if self._coordinator.members(topic, name):
-            self._coordinator.evict(name)
-
     def parts(self, topic: str) -> GroupParts:
         """Return this node's share of the members and lag of each consumer group of a topic.
 

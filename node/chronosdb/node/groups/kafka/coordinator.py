@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterable, Mapping
-from contextlib import suppress
 from functools import partial
 from hashlib import blake2b
 from typing import Final, TypeVar
@@ -81,7 +80,7 @@ class Coordinator:
                 now_s, nodes = trio.current_time(), self._nodes()
                 for name, group in list(self._groups.items()):
                     if group.is_unused or _choose(name, nodes) != self._fanout.me:
-                        self._groups.pop(name).close(Reason.NOT_COORDINATOR)
+                        self._groups.pop(name).close()
                     else:
                         group.expire(now_s)
 
@@ -120,11 +119,6 @@ class Coordinator:
     def check_commit(self, name: str, caller: Caller) -> None:
         """Raise GroupError unless the caller may commit the group's offsets now."""
         self._group(name, caller).check_commit(caller, trio.current_time())
-
-    def evict(self, name: str) -> None:
-        """Make all members join again, so that they reload the committed offsets."""
-        with suppress(KeyError):
-            self._groups.pop(name).close(Reason.UNKNOWN_MEMBER_ID)
 
     def subscribed_topics(self, name: str) -> Iterable[str]:
         """Return the topics of a group's members on this node."""

@@ -211,10 +211,10 @@ class Membership:
         elif self.state is State.PREPARING:
             self._start_generation_if_ready(now_s)
 
-    def close(self, reason: Reason) -> None:
+    def close(self) -> None:
         """Refuse all waiting requests, before the group is discarded."""
         for member in self._members.values():
-            member.refuse_waiting(reason)
+            member.refuse_waiting(Reason.NOT_COORDINATOR)
 
     def _find(self, caller: Caller) -> _Member:
         if caller.instance_id:
