@@ -2,8 +2,11 @@
 
 import struct
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import trio
+from aiokafka.record.default_records import DefaultRecordBatchBuilder
+from aiokafka.record.memory_records import MemoryRecords
 from kio.index import load_response_schema
 from kio.serial import entity_reader
 
@@ -22,6 +25,36 @@ def request_frame(api, version, correlation_id=1, /, **fields):
     schema, _ = schemas_of(API_KEYS[api], version)
     header = struct.pack(">hhih3s", API_KEYS[api], version, correlation_id, 3, b"raw")
     return header + b"\0" * schema.flexible + schema.write(fields)
+
+
+def record(value=b"v", *, key=None, timestamp=1234, headers=(), **chronos):
+    """Describe a record. A keyword such as `delay_ms=5` adds the header `chronos-delay-ms`."""
+    own = [(f"chronos-{name.replace('_', '-')}", str(v).encode()) for name, v in chronos.items()]
+    return timestamp, key, value, [*headers, *own]
+
+
+def record_batch(*records, codec=0, sequence=None, epoch=0, transactional=False):
+    """Encode records with aiokafka's codec. A `sequence` makes the producer idempotent."""
+    producer = (-1, -1, -1) if sequence is None else (7, epoch, sequence)
+    builder = DefaultRecordBatchBuilder(2, codec, transactional, *producer, 2**30)
+    for offset, one in enumerate(records):
+        builder.append(offset, *one)
+    return bytes(builder.build())
+
+
+def records_in(data):
+    """Decode record batches with aiokafka's codec."""
+    batches, found = MemoryRecords(bytes(data)), []
+    while batches.has_next():
+        batch = batches.next_batch()
+        assert batch.validate_crc()
+        found += batch
+    return found
+
+
+def produce_fields(batch, partition=0, acks=-1):
+    topic = {"name": "t", "partition_data": [{"index": partition, "records": batch}]}
+    return {"acks": acks, "timeout": timedelta(seconds=10), "topic_data": [topic]}
 
 
 class RawKafka:
@@ -53,6 +86,24 @@ class RawKafka:
         response, size = entity_reader(schema)(frame, start)
         assert (header.correlation_id, start + size) == (correlation_id, len(frame))
         return response
+
+    async def produce(self, *records, partition=0, batch=None, **options):
+        """Produce one batch to topic "t", and return the partition's result."""
+        fields = produce_fields(batch or record_batch(*records, **options), partition)
+        return (await self.request("produce", 9, **fields)).responses[0].partition_responses[0]
+
+    async def fetch(self, offset=0, *, wait_s=0, min_bytes=1, **fields):
+        """Fetch from one partition of topic "t", and return its result."""
+        wanted = {"fetch_offset": offset, "partition_max_bytes": 2**20} | fields
+        topics, wait = [{"topic": "t", "partitions": [wanted]}], timedelta(seconds=wait_s)
+        reply = await self.request("fetch", 12, topics=topics, max_wait=wait, min_bytes=min_bytes)
+        return reply.responses[0].partitions[0]
+
+    async def values(self, offset=0, **options):
+        """Fetch, and return the values by offset."""
+        result = await self.fetch(offset, **options)
+        assert not result.error_code
+        return {one.offset: one.value for one in records_in(result.records)}
 
     async def login(self, user, token):
         await self.request("sasl_handshake", 1, mechanism="PLAIN")

@@ -20,13 +20,19 @@ IN_FLIGHT: Final = 64
 async def find_event(
     cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
 ) -> StoredEvent | None:
-    """Find an event by id. Search the partition for `key`, or all partitions if there is no key."""
+    """Find an event by id. Search the partition that its key or id selects, then the others."""
     routed = partition_for(key, message_id, partitions)
     found = await _find_in(cluster, topic, partitions, message_id, (routed,))
-    if found is not None or key is not None:
-        return found
+    return found or await find_elsewhere(cluster, topic, message_id, key, partitions)
+
+
+async def find_elsewhere(
+    cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
+) -> StoredEvent | None:
+    """Search the partitions that `key` does not select, which a Kafka client may have chosen."""
+    routed = partition_for(key, message_id, partitions)
     others = (partition for partition in range(partitions) if partition != routed)
-    return await _find_in(cluster, topic, partitions, message_id, others)
+    return await _find_in(cluster, topic, partitions, message_id, others, key=key)
 
 
 async def has_no_key(
@@ -41,14 +47,20 @@ async def has_no_key(
 
 
 async def _find_in(
-    cluster: Cluster, topic: str, partitions: int, message_id: bytes, numbers: Iterable[int]
+    cluster: Cluster,
+    topic: str,
+    partitions: int,
+    message_id: bytes,
+    numbers: Iterable[int],
+    *,
+    key: bytes | None = None,
 ) -> StoredEvent | None:
     candidates = [Partition(topic, number) for number in numbers]
     requests = ((partition, _get(partition, partitions, message_id), 1) for partition in candidates)
     replies = await cluster.call_all(requests, m.GetReply, IN_FLIGHT)
     for partition, reply in zip(candidates, replies, strict=True):
-        if reply.state:
-            return stored_event(partition.number, reply)
+        if reply.state and key in {None, (event := stored_event(partition.number, reply)).key}:
+            return event
     return None
 
 

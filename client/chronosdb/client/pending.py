@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Literal
 
 from chronosdb.client.checked_column import checked_column
-from chronosdb.client.lookup import IN_FLIGHT, has_no_key
+from chronosdb.client.lookup import IN_FLIGHT, find_elsewhere, has_no_key
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import RequestFactory
@@ -16,7 +17,7 @@ from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, text_id
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ProtocolError
+from chronosdb.wire.errors import AuthError, ProtocolError
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
 
@@ -119,6 +120,14 @@ async def change_event(
     routed = Partition(topic, partition_for(key, message_id, partitions))
     reply = await cluster.call(_change(routed, partitions, message_id, due_ms), m.Changed, routed)
     outcome = _outcome(reply)
+    if key is not None and outcome == "not_found":
+        found = None
+        with suppress(AuthError):  # A user may be allowed to change events but not to read them.
+            found = await find_elsewhere(cluster, topic, message_id, key, partitions)
+        if found is not None:
+            actual = Partition(topic, found.partition)
+            request = _change(actual, partitions, message_id, due_ms)
+            outcome = _outcome(await cluster.call(request, m.Changed, actual))
     is_complete = (
         key is not None
         or partitions == 1

@@ -39,6 +39,8 @@ _STEP: Final = 256
 _SOLE_STEP: Final = 1024
 #: Events handled for one group before the next group gets a turn: a few milliseconds of work.
 _TURN: Final = 4096
+#: How long a reader outside any group is expected back; at least its longest poll.
+_READER_S: Final = 60.0
 #: Copying a slice into a frame counts for this many events of a turn.
 _SLICE_COST: Final = 4
 #: Failed deliveries in one RETRY record.
@@ -152,8 +154,11 @@ class Dispatcher:
         self._partition = partition
         self._state = state
         self._events = events
-        self._prefetcher = Prefetcher(env.clock, state.timers, events, self._has_caught_up_group)
+        self._prefetcher = Prefetcher(env.clock, state.timers, events, self._has_caught_up_reader)
         committer.listeners.append(self._prefetcher.wake)
+        #: Returns the first of the given events, as many as are prefetched or cached.
+        self.in_memory = self._prefetcher.slices
+        self._reader_until_s = 0.0
         #: The nursery of background reads, set by `run`.
         self._nursery: trio.Nursery
         self._committer = committer
@@ -538,8 +543,15 @@ class Dispatcher:
 
         self._nursery.start_soon(read_and_wake)
 
-    def _has_caught_up_group(self) -> bool:
-        """Tell whether at least one consumer group has members and no backlog."""
+    def expect_reader(self) -> None:
+        """Prefetch for a while, on behalf of a reader that waits for events outside any group."""
+        self._reader_until_s = trio.current_time() + _READER_S
+        self._prefetcher.wake()
+
+    def _has_caught_up_reader(self) -> bool:
+        """Tell whether a reader is expected, or a consumer group has members and no backlog."""
+        if trio.current_time() < self._reader_until_s and not self._stopping:
+            return True
         end = self._committer.end_position
         groups = () if self._stopping else self._groups.values()
         return any(group.members and group.reader.keeps_up(end) for group in groups)

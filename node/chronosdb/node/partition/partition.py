@@ -33,6 +33,7 @@ from chronosdb.node.partition.writing.changes import (
 from chronosdb.node.partition.writing.committer import CommitOptions, Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.limits import Limits
+from chronosdb.node.partition.writing.produce import ProduceProposal, Sequenced
 from chronosdb.node.partition.writing.proposals import (
     Outcome,
     Placement,
@@ -50,6 +51,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import PolicyError, RetryPolicy
 from chronosdb.wal import KeyValue, Log, LogOptions
 from chronosdb.wire import EventBatch
+from chronosdb.wire.effects import Effects
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Overloaded
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, LogName
@@ -278,10 +280,7 @@ class Partition:
         # A replacement also logs its token and the offsets that it cancels.
         nbytes = len(batch.blob) + (128 + 8 * batch.count if token else 0)
         if nbytes > self._max_batch_bytes:
-            raise InvalidArgument(
-                f"a batch of {nbytes} bytes exceeds the {self._max_batch_bytes} bytes that"
-                " this node's segment_bytes allows: publish fewer events at a time"
-            )
+            raise self._too_large(nbytes)
 
         def on_outcome(placement: Placement | ChronosError) -> None:
             self._counters.record_outcome(placement)
@@ -297,6 +296,29 @@ class Partition:
         except (Overloaded, NotLeader) as error:
             self._counters.record_outcome(error)
             raise
+
+    def produce(
+        self, effects: Effects, sequenced: Sequenced | None, outcome: PublishOutcome
+    ) -> None:
+        """Store a Kafka producer's batch; see `publish` for the errors.
+
+        This waits for at least a quorum, because only a commit makes positions final.
+        """
+        if (nbytes := len(effects.batch.blob) + 128) > self._max_batch_bytes:  # With its receipts.
+            raise self._too_large(nbytes)
+
+        def counted(placement: Placement | ChronosError) -> None:
+            self._counters.record_outcome(placement)
+            outcome(placement)
+
+        acks = max(self._acks, Acks.QUORUM)
+        self.committer.submit(ProduceProposal(effects, sequenced, counted, acks))
+
+    def _too_large(self, nbytes: int) -> InvalidArgument:
+        return InvalidArgument(
+            f"a batch of {nbytes} bytes exceeds the {self._max_batch_bytes} bytes that"
+            " this node's segment_bytes allows: publish fewer events at a time"
+        )
 
     @property
     def transaction_bytes(self) -> int:

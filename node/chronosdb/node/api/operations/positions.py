@@ -5,18 +5,54 @@ They have no native request, so the schemas of their arguments are defined here.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import replace
 
-from chronosdb.node.api.access import Action
+from chronosdb.node.api.access import Action, Permission
 from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.fired_log import FiredLog, PositionRange
 from chronosdb.node.api.operation import operation
-from chronosdb.node.api.resources import on_session
+from chronosdb.node.api.producing import Sequenced, cancel_elsewhere, first_position
+from chronosdb.node.api.resources import on_session, on_topic
 from chronosdb.node.api.routes import Routes
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.writing.produce import ProducedBatch
+from chronosdb.node.partition.writing.proposals import Placement
+from chronosdb.node.runtime.future import Future
 from chronosdb.wire import messages as m
+from chronosdb.wire.effects import Effects, Verb
+from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 
 
 class _Names(m.Message, frozen=True):
     names: list[str] | None
+
+
+class _InPartition(m.Message, frozen=True):
+    topic: m.Name
+    partition: int
+    time_ms: int
+
+
+class _Produce(m.Message, frozen=True):
+    topic: m.Name
+    partition: int
+    batch: memoryview
+    verbs: bytes
+    sequenced: Sequenced | None
+
+
+def _read_or_consume(session: BaseSession, topic: str, *_: object) -> tuple[Permission]:
+    """Return the permission for a fetch. It names no group, so a grant for any group suffices."""
+    read = Permission(Action.READ, on_topic(session, topic))
+    may_read = session.policy.allows(session.principal, read)
+    return (read if may_read else Permission(Action.CONSUME, read.resource),)
+
+
+def _change_to_cancel(
+    session: BaseSession, topic: str, _partition: int, _batch: bytes, verbs: bytes, *_: object
+) -> tuple[Permission, ...]:
+    return (Permission(Action.CHANGE, on_topic(session, topic)),) if Verb.CANCEL in verbs else ()
 
 
 class PositionOperations(BaseSession):
@@ -29,3 +65,59 @@ class PositionOperations(BaseSession):
         return replace(
             routes, topics=[t for t in routes.topics if self._may_describe_topic(t.name)]
         )
+
+    @operation(Action.DESCRIBE, on_topic, _InPartition)
+    async def position_range(self, topic: str, partition: int) -> PositionRange:
+        """Return the range of a partition's fired events."""
+        return (await self._fired(topic, partition)).positions
+
+    @operation(Action.DESCRIBE, on_topic, _InPartition)
+    async def position_at(self, topic: str, partition: int, time_ms: int) -> tuple[int, int] | None:
+        """Return the position and fire time of the first event that fired at or after a time."""
+        return await (await self._fired(topic, partition)).first_since(time_ms)
+
+    @operation(Action.DESCRIBE, on_topic, _InPartition, _read_or_consume)
+    async def open_fired(self, topic: str, partition: int, /) -> FiredLog:
+        """Return a reader of fired events. Open it again after waiting, to apply revocations."""
+        return await self._fired(topic, partition)
+
+    @operation(Action.PUBLISH, on_topic, _Produce, _change_to_cancel)
+    async def submit_produce(
+        self, topic: str, partition: int, batch: bytes, verbs: bytes, sequenced: Sequenced | None, /
+    ) -> Callable[[], Awaitable[int | None]]:
+        """Queue publishes and cancellations, with one `Verb` per event, on the partition's leader.
+
+        The returned function waits for the commit. Its result is the first event's position, or
+        None unless all events fired immediately and in order.
+        """
+        forwarder, effects = self._backend.forwarder, Effects(verbs, ProducedBatch(batch))
+        forwarder.require_upgraded("producing with a Kafka client")
+        count = effects.batch.count
+        if not len(verbs) == verbs.count(Verb.PUBLISH) + verbs.count(Verb.CANCEL) == count:
+            raise InvalidArgument("each event must be either published or cancelled")
+        effects.batch.check_limits()
+        self.policy.charge(count)
+        leader = await self._numbered(topic, partition)
+        partitions = self._broker.topic(topic).partitions
+        outcome = Future[Placement | ChronosError]()
+        leader.produce(effects, sequenced, outcome.set)
+
+        async def stored() -> int | None:
+            if isinstance(placement := await outcome.get(), ChronosError):
+                raise placement
+            if placement.offsets is None:
+                return await first_position(leader, placement.first_offset, count)
+            await cancel_elsewhere(forwarder, leader, partitions, effects)
+            return None
+
+        return stored
+
+    async def _fired(self, topic: str, index: int) -> FiredLog:
+        partition = await self._numbered(topic, index)
+        return FiredLog(self._broker.topic(topic), partition)
+
+    async def _numbered(self, topic: str, index: int) -> Partition:
+        """Return a partition that this node leads. Kafka's partition numbers are signed."""
+        if not 0 <= index < self._broker.topic(topic).partitions:
+            raise NotFound(f"topic {topic!r} has no partition {index}")
+        return await self._partition(topic, index)

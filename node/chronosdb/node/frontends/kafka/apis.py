@@ -2,7 +2,15 @@
 
 from __future__ import annotations
 
-from chronosdb.node.frontends.kafka import group_admin, group_offsets, groups, metadata, topic_admin
+from chronosdb.node.frontends.kafka import (
+    fetch,
+    group_admin,
+    group_offsets,
+    groups,
+    metadata,
+    produce,
+    topic_admin,
+)
 from chronosdb.node.frontends.kafka.call import Api, Call
 from chronosdb.node.frontends.kafka.schema import API_KEYS, Request, Response
 
@@ -19,6 +27,13 @@ def declare_apis() -> dict[int, Api]:
         Api("sasl_authenticate", 0, 2, _sasl_authenticate, needs_login=False),
         Api("metadata", 0, 12, metadata.metadata),
         Api("describe_cluster", 0, 1, metadata.describe_cluster),
+        # As in Kafka 4, versions 0 to 2 are listed but refused. Otherwise older releases of
+        # librdkafka silently stop compressing.
+        Api("produce", 0, 11, produce.produce),
+        Api("init_producer_id", 0, 4, produce.init_producer_id),
+        Api("fetch", 4, 17, fetch.fetch),
+        Api("list_offsets", 1, 6, fetch.list_offsets),
+        Api("offset_for_leader_epoch", 2, 4, fetch.offset_for_leader_epoch),
         Api("find_coordinator", 0, 4, groups.find_coordinator),
         Api("join_group", 0, 9, groups.join_group),
         Api("sync_group", 0, 5, groups.sync_group),

@@ -3,13 +3,25 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TypeAlias
+from uuid import UUID
 
 from chronosdb.node.api.service import Session
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.schema import Request, Response
 from chronosdb.node.runtime.environment import Environment
+
+
+@dataclass(slots=True)
+class ConnectionState:
+    """The data that handlers keep from one request of a connection to the next."""
+
+    topic_names: dict[UUID, str] = field(default_factory=dict)
+    #: The sequence number of the first batch that is not stored, by partition and producer.
+    first_unstored: dict[tuple[str, int, int, int], int] = field(default_factory=dict)
+    #: No refused batch is logged before this time.
+    log_after_s: float = 0.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -21,6 +33,7 @@ class Call:
     client_id: str
     client_host: str
     env: Environment
+    state: ConnectionState
 
     @property
     def session(self) -> Session:

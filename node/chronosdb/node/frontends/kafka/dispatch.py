@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
-from chronosdb.node.frontends.kafka.call import Api, Call, Deferred
+from chronosdb.node.frontends.kafka.call import Api, Call, ConnectionState, Deferred
 from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.primitives import INT16, INT32, Reader
@@ -25,6 +25,7 @@ class Dispatcher:
         self._login = login
         self._host = host
         self._env = env
+        self._state = ConnectionState()
 
     async def handle(self, frame: bytes) -> bytes | Callable[[], Awaitable[bytes]]:
         """Return the response frame, or a function that finishes the request and returns it.
@@ -39,7 +40,7 @@ class Dispatcher:
         reader = Reader(frame)
         key, version, header = reader.unpack(INT16), reader.unpack(INT16), reader.take(4)
         client_id = reader.take(max(0, reader.unpack(INT16))).decode(errors="replace")
-        call = Call(login, version, client_id, self._host, self._env)
+        call = Call(login, version, client_id, self._host, self._env, self._state)
         api = self._apis.get(key)
         if login.session is None and (api is None or api.needs_login):
             await login.without_sasl()

@@ -76,6 +76,14 @@ class EffectPlan:
         events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
         return events + 16 * len(self._moved) + 8 * len(self._cancelled)
 
+    def check(self) -> None:
+        """Raise a ChronosError if an effect is rejected, or too many events would be pending."""
+        if self.rejected:
+            raise next(iter(self.rejected.values()))
+        staging = self._staging
+        if staging.limits.max_pending and (added := self.added_pending) > 0:
+            staging.limits.check_pending(staging.pending, added)
+
     def stage(self) -> list[Draft]:
         """Stage the changes, and return their records in the order in which they apply."""
         staging = self._staging

@@ -34,10 +34,7 @@ class ReplaceProposal(PublishProposal):
             return None
         verbs = bytes([Verb.REPLACE]) * self._batch.count
         plan = EffectPlan(staging, Effects(verbs, self._batch), {})
-        if plan.rejected:
-            raise next(iter(plan.rejected.values()))
-        if staging.limits.max_pending and (added := plan.added_pending) > 0:
-            staging.limits.check_pending(staging.pending, added)
+        plan.check()
         self._placement = Placement(staging.next_offset)
         receipt = staging.add_receipt(self._token, staging.next_offset)
         return records.atomic([*plan.stage(), receipt])

@@ -79,8 +79,8 @@ class Staging:
 
     def receipt(self, token: bytes) -> int | None:
         """Return the result of the request with this token, or None if the request is new."""
-        known = self.state.receipts.get(token)
-        return self._receipts.get(token) if known is None else known
+        staged = self._receipts.get(token)
+        return self.state.receipts.get(token) if staged is None else staged
 
     def add_receipt(self, token: bytes, result: int) -> Draft:
         """Stage the result of a request, and return the RECEIPT record for it."""

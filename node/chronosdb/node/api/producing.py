@@ -1,0 +1,89 @@
+"""The steps of a Kafka produce that follow the commit of its batch."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import numpy as np
+import trio
+
+from chronosdb.node.api.events import Forwarder
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.reader import Fired, decode
+from chronosdb.node.partition.writing.produce import OutOfSequence, Sequenced, StaleProducer
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.wal import WalError
+from chronosdb.wire import EventBatch
+from chronosdb.wire import messages as m
+from chronosdb.wire.effects import Effects
+from chronosdb.wire.errors import ChronosError
+
+__all__ = ["OutOfSequence", "Sequenced", "StaleProducer", "cancel_elsewhere", "first_position"]
+
+_CONCURRENT_CANCELS: Final = 32
+
+
+async def first_position(partition: Partition, offset: int, count: int) -> int | None:
+    """Return the position of the first of `count` events that fired as soon as they were stored.
+
+    Return None unless they fired together and in offset order, starting with the one at `offset`.
+    """
+    pending, end = partition.state.timers.pending, partition.committer.end_position
+    if offset in pending or offset + count - 1 in pending:
+        return None
+
+    def find(fired: object) -> int | None:
+        if not isinstance(fired, Fired) or fired.stop > end:
+            return None
+        offsets = fired.due.offsets
+        at = int((offsets == offset).argmax())
+        in_order = np.array_equal(offsets[at : at + count], np.arange(offset, offset + count))
+        return fired.start + at if in_order else None
+
+    def read() -> int | None:
+        log = partition.history().log
+        with suppress(WalError):  # The events are stored even if their position is unknown.
+            return find(decode(log.at_position(log.at_offset(offset).position)))
+        return None
+
+    position = find(partition.events.cached.fire(end - 1))
+    return await partition.events.in_thread(read) if position is None else position
+
+
+async def cancel_elsewhere(
+    forwarder: Forwarder, partition: Partition, partitions: int, effects: Effects
+) -> None:
+    """Apply a batch's cancellations to the topic's other partitions, where that is needed.
+
+    Kafka clients send a record without a key to any partition, and hash keys in different ways.
+    """
+    topic, batch = partition.id.topic, effects.batch
+    rows = [
+        i
+        for i, verb in enumerate(effects.verbs)
+        if verb and (batch.key(i) is None or partition.find(batch.message_id(i)) is None)
+    ]
+    work = ((i, p) for i in rows for p in range(partitions) if p != partition.id.partition)
+    errors: list[ChronosError] = []
+
+    async def cancel(i: int, index: int) -> None:
+        if (key := batch.key(i)) is not None:
+            found = await forwarder.get(m.Get(NO_REQUEST, topic, index, batch.message_id(i)))
+            if not found.state or EventBatch(found.batch).key(0) != key:
+                return
+        await forwarder.change(m.Change(NO_REQUEST, topic, index, batch.message_id(i), None))
+
+    async def run() -> None:
+        try:
+            for i, index in work:
+                await cancel(i, index)
+                await trio.lowlevel.checkpoint()
+        except ChronosError as error:
+            errors.append(error)
+
+    async with trio.open_nursery() as nursery:
+        for _ in range(min(_CONCURRENT_CANCELS, len(rows) * (partitions - 1))):
+            nursery.start_soon(run)
+    if errors:
+        raise errors[0]

@@ -1,0 +1,173 @@
+"""Produce and InitProducerId."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
+
+import trio
+
+from chronosdb.node.api.producing import OutOfSequence, Sequenced, StaleProducer
+from chronosdb.node.frontends.kafka.call import Call, Deferred
+from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
+from chronosdb.node.frontends.kafka.record_decoder import InvalidRecord, RecordDecoder, open_batch
+from chronosdb.node.frontends.kafka.record_format import BatchHeader
+from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
+from chronosdb.wire.limits import MAX_FRAME_BYTES
+from chronosdb.wire.text import printable, quoted
+
+logger = logging.getLogger(__name__)
+
+#: The decompressed size after which a request's remaining batches are refused.
+_REQUEST_BYTES: Final = 2 * MAX_FRAME_BYTES
+#: The bounds of the time that a request waits for its commits.
+_TIMEOUT_MIN_S: Final = 1.0
+_TIMEOUT_MAX_S: Final = 120.0
+#: The pairs of producer and partition whose failed batches a connection remembers.
+_UNSTORED_MAX: Final = 4096
+_LOG_INTERVAL_S: Final = 1.0
+_CODES: Final[dict[type[ChronosError], ErrorCode]] = {
+    OutOfSequence: ErrorCode.out_of_order_sequence_number,
+    StaleProducer: ErrorCode.invalid_producer_epoch,
+    Conflict: ErrorCode.invalid_record,
+    InvalidArgument: ErrorCode.invalid_record,
+}
+#: The one error for a transactional id that every client reports instead of retrying.
+_NO_TRANSACTIONS: Final = ErrorCode.transactional_id_authorization_failed
+
+
+async def init_producer_id(call: Call, request: Request) -> Response:
+    """Give an idempotent producer a random id, which needs no coordination between nodes."""
+    if request.transactional_id:
+        raise KafkaError(_NO_TRANSACTIONS)
+    return {"producer_id": call.env.random.getrandbits(63), "producer_epoch": 0}
+
+
+async def produce(call: Call, request: Request) -> Deferred:
+    """Queue each partition's batch. Later requests proceed while this one awaits its commits."""
+    production = _Production(call, request)
+    for topic in request.topic_data:
+        await production.submit(topic)
+    return production.finish
+
+
+class _Production:
+    """The progress of one Produce request."""
+
+    def __init__(self, call: Call, request: Request) -> None:
+        self._call = call
+        self._acks: int = request.acks
+        self._is_transactional = bool(request.transactional_id)
+        self._timeout_s = min(max(request.timeout.total_seconds(), _TIMEOUT_MIN_S), _TIMEOUT_MAX_S)
+        self._room = _REQUEST_BYTES
+        self._topics: list[Response] = []
+        self._waits: list[Callable[[], Awaitable[None]]] = []
+        self._error: ChronosError | None = None
+
+    async def submit(self, topic: Request) -> None:
+        results: list[Response] = []
+        self._topics.append({"name": topic.name, "partition_responses": results})
+        for one in topic.partition_data:
+            if results:
+                await trio.lowlevel.checkpoint()
+            result = {
+                "index": one.index,
+                "error_code": ErrorCode.request_timed_out,
+                "base_offset": -1,
+            }
+            results.append(result)
+            try:
+                await self._submit(topic.name, one.records or b"", result)
+            except ChronosError as error:
+                self._fail(topic.name, result, error)
+
+    async def finish(self) -> Response | None:
+        with trio.move_on_after(self._timeout_s):
+            async with trio.open_nursery() as nursery:
+                for wait in self._waits:
+                    nursery.start_soon(wait)
+        if self._acks == 0 and self._error is not None:
+            raise self._error  # As in Kafka, disconnecting makes the client refresh its metadata.
+        return {"responses": self._topics} if self._acks else None
+
+    async def _submit(self, topic: str, data: bytes, result: Response) -> None:
+        header, records = self._open(data)
+        env, index = self._call.env, result["index"]
+        now_ms = env.clock.now_ms()
+        # Ids that ascend with time spare the dedup index its disk lookups.
+        decoder = RecordDecoder(
+            header, now_ms, b"%012x%016x" % (now_ms, env.random.getrandbits(64))
+        )
+        for _ in decoder.steps(records):
+            await trio.lowlevel.checkpoint()
+        events = decoder.events()
+        self._room -= max(0, len(events) - len(records))
+        stored = await self._call.session.submit_produce(
+            topic, index, events, bytes(decoder.verbs), self._sequenced(topic, index, header)
+        )
+        self._waits.append(partial(self._wait, topic, header, stored, result))
+
+    def _open(self, data: bytes) -> tuple[BatchHeader, bytes]:
+        if self._acks not in {-1, 0, 1}:
+            raise KafkaError(ErrorCode.invalid_required_acks, "acks must be 0, 1 or all")
+        if self._is_transactional:
+            raise KafkaError(_NO_TRANSACTIONS, "Kafka transactions are not supported")
+        if self._room <= 0:
+            message = f"the request exceeds {_REQUEST_BYTES} bytes when decompressed"
+            raise KafkaError(ErrorCode.message_too_large, message)
+        self._room -= MAX_FRAME_BYTES  # A batch that fails to open may have cost this much work.
+        header, records = open_batch(data, MAX_FRAME_BYTES)
+        self._room += MAX_FRAME_BYTES - len(records)
+        return header, records
+
+    def _sequenced(self, topic: str, index: int, header: BatchHeader) -> Sequenced | None:
+        """Describe a batch of an idempotent producer.
+
+        A partition accepts any sequence number from a producer that it does not know. That must not
+        let a batch overtake a first one that failed, so the connection remembers the first.
+        """
+        if header.producer_id < 0:
+            return None
+        unstored, sequence = self._call.state.first_unstored, header.base_sequence
+        if len(unstored) >= _UNSTORED_MAX:
+            del unstored[next(iter(unstored))]
+        first = unstored.setdefault(_stream_of(topic, index, header), sequence)
+        return Sequenced(header.producer_id, header.producer_epoch, sequence, sequence <= first)
+
+    async def _wait(
+        self,
+        topic: str,
+        header: BatchHeader,
+        stored: Callable[[], Awaitable[int | None]],
+        result: Response,
+    ) -> None:
+        try:
+            position = await stored()
+        except ChronosError as error:
+            self._fail(topic, result, error)
+            return
+        self._call.state.first_unstored.pop(_stream_of(topic, result["index"], header), None)
+        result["error_code"] = ErrorCode.none
+        # Clients add each record's index to the base, so -1 would yield plausible, wrong offsets.
+        result["base_offset"] = -header.records if position is None else position
+
+    def _fail(self, topic: str, result: Response, error: ChronosError) -> None:
+        self._error = error
+        result["error_code"] = _CODES.get(type(error)) or code_of(error)
+        result["error_message"] = message = error.message[:1024]
+        if isinstance(error, InvalidRecord):
+            result["record_errors"] = [
+                {"batch_index": error.index, "batch_index_error_message": message}
+            ]
+        # Several clients show only the error code, so the reason also goes to the log.
+        state, now_s = self._call.state, trio.current_time()
+        if not isinstance(error, NotFound) and now_s >= state.log_after_s:
+            state.log_after_s = now_s + _LOG_INTERVAL_S
+            logger.info("refused Kafka records for topic %s: %s", quoted(topic), printable(message))
+
+
+def _stream_of(topic: str, index: int, header: BatchHeader) -> tuple[str, int, int, int]:
+    return topic[:256], index, header.producer_id, header.producer_epoch

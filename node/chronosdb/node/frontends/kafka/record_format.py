@@ -1,0 +1,79 @@
+"""The parts of Kafka's record batch format (version 2) that producing and fetching share.
+
+Varints in a record are zigzag-encoded: a length n is stored as 2n, and null (-1) as 1::
+
+    record = length | attributes u8 | timestamp delta | offset delta | key | value | headers
+    headers = count | (name | value)[count]          key, value, name = length | bytes
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Any, Final, NamedTuple
+
+from chronosdb.node.frontends.kafka.primitives import read_uvarint
+from chronosdb.wire.errors import ProtocolError
+
+#: The record headers that ChronosDB interprets.
+SCHEDULE_TS: Final = "chronos-schedule-ts"
+DELAY_MS: Final = "chronos-delay-ms"
+EVENT_ID: Final = "chronos-event-id"
+
+#: Entries of an event's meta that preserve the parts of a record for which an event has no field.
+TIMESTAMP: Final = "kafka.timestamp"
+NULL_VALUE: Final = "kafka.null_value"
+EMPTY_KEY: Final = "kafka.empty_key"
+#: The encoded headers, if a map cannot hold them because a name is repeated or reserved.
+RAW_HEADERS: Final = "kafka.headers"
+RESERVED: Final = frozenset({TIMESTAMP, NULL_VALUE, EMPTY_KEY, RAW_HEADERS})
+
+MAGIC: Final = 2
+#: Base offset, length of the rest, leader epoch, magic, and the CRC-32C of all that follows.
+PREFIX: Final = struct.Struct(">qiibI")
+#: The bytes of the prefix that its length field does not count.
+UNCOUNTED_BYTES: Final = 12
+HEADER: Final = struct.Struct(">hiqqqhii")
+
+
+class BatchHeader(NamedTuple):
+    """The fields of `HEADER`."""
+
+    attributes: int
+    last_offset_delta: int
+    base_timestamp: int
+    max_timestamp: int
+    producer_id: int
+    producer_epoch: int
+    base_sequence: int
+    records: int
+
+
+def read_headers(data: bytes) -> tuple[dict[str, Any], int]:
+    """Decode a record's headers; return the last value of each name, and the number of headers.
+
+    Values are text if they are valid UTF-8. Raises ProtocolError if the encoding is malformed.
+    """
+    headers: dict[str, Any] = {}
+    try:
+        count, at = (data[0], 1) if data[0] < 0x80 else read_uvarint(data, 0)
+        signs = count
+        for _ in range(count >> 1):
+            size, start = (data[at], at + 1) if data[at] < 0x80 else read_uvarint(data, at)
+            signs |= size
+            at = start + (size >> 1)
+            name = data[start:at].decode()
+            size, start = (data[at], at + 1) if data[at] < 0x80 else read_uvarint(data, at)
+            at = start + (size >> 1)
+            if size == 1:
+                headers[name] = None
+                continue
+            signs |= size
+            try:
+                headers[name] = data[start:at].decode()
+            except UnicodeError:
+                headers[name] = data[start:at]
+    except (IndexError, UnicodeError):
+        raise ProtocolError("a header is truncated, or its name is not UTF-8") from None
+    if signs & 1 or at != len(data):
+        raise ProtocolError("the lengths of the headers do not match the record")
+    return headers, count >> 1

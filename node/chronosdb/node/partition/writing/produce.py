@@ -1,0 +1,120 @@
+"""The write request behind Kafka's Produce.
+
+An idempotent producer numbers its records. Two receipts are logged with each of its batches, so its
+state survives restarts and failovers: one recognizes a retry, and one holds the next number.
+"""
+
+from __future__ import annotations
+
+import struct
+from typing import Final, NamedTuple
+
+from typing_extensions import override
+
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.writing.acks import Acks
+from chronosdb.node.partition.writing.effects import EffectPlan, Reads
+from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome, PublishProposal
+from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.wal import Draft
+from chronosdb.wire import EventBatch
+from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.effects import Effects
+from chronosdb.wire.errors import Conflict
+
+#: Sequence numbers wrap around at this value.
+_SEQUENCES: Final = 2**31
+#: The tokens differ in length from each other and from the 16-byte tokens of native requests.
+_PRODUCER_TOKEN: Final = struct.Struct(">q")
+_BATCH_TOKEN: Final = struct.Struct(">qhii")
+#: The receipt of a batch whose records did not all become new events.
+_SCATTERED: Final = 2**63 - 1
+
+
+class OutOfSequence(Conflict):
+    """An earlier batch of the producer is missing."""
+
+
+class StaleProducer(Conflict):
+    """The producer has already written with a later epoch."""
+
+
+class Sequenced(NamedTuple):
+    """A batch's place in the output of an idempotent producer."""
+
+    producer_id: int
+    epoch: int
+    sequence: int
+    #: Whether a producer that the partition does not know, or has forgotten, may start here.
+    may_start: bool
+
+
+class ProducedBatch(EventBatch):
+    """A batch whose duplicates may differ in their headers, which hold the time of sending."""
+
+    __slots__ = ()
+
+    @override
+    def same_content(self, i: int, other: EventBatch, j: int) -> bool:
+        relative = (self.flags[i] | other.flags[j]) & RELATIVE or NOW in {self.due[i], other.due[j]}
+        same_time = bool(relative) or self.due[i] == other.due[j]
+        return same_time and (self.key(i), self.payload(i)) == (other.key(j), other.payload(j))
+
+
+class ProduceProposal(PublishProposal):
+    """A request to publish and cancel events atomically, once, and in the producer's order.
+
+    The placement's `offsets` are None exactly if every record became a new event.
+    """
+
+    def __init__(
+        self, effects: Effects, sequenced: Sequenced | None, outcome: PublishOutcome, acks: Acks
+    ) -> None:
+        super().__init__(effects.batch, outcome, acks)
+        self._effects = effects
+        self._sequenced = sequenced
+        self._reads: Reads = {}
+
+    @override
+    def decide(self, staging: Staging) -> Draft | None:
+        if self._sequenced is None:
+            parts = self._stage(staging)
+        else:
+            parts = self._stage_once(staging, self._sequenced)
+        return records.atomic(parts) if len(parts) > 1 else next(iter(parts), None)
+
+    def _stage_once(self, staging: Staging, sequenced: Sequenced) -> list[Draft]:
+        producer_id, epoch, sequence, may_start = sequenced
+        count = self._batch.count
+        producer = _PRODUCER_TOKEN.pack(producer_id)
+        token = _BATCH_TOKEN.pack(producer_id, epoch, sequence, count)
+        expected = sequence if may_start else 0
+        if (state := staging.receipt(producer)) is not None:
+            if state // _SEQUENCES > epoch:
+                raise StaleProducer(f"epoch {epoch} of producer {producer_id} has ended")
+            expected = state % _SEQUENCES if state // _SEQUENCES == epoch else 0
+        if sequence != expected:
+            # A receipt for a later sequence number dates from before the numbers wrapped around.
+            is_earlier = (expected - sequence) % _SEQUENCES < _SEQUENCES // 2
+            if not is_earlier or (first := staging.receipt(token)) is None:
+                raise OutOfSequence(f"expected sequence number {expected}, but got {sequence}")
+            self._placement = Placement(first, () if first == _SCATTERED else None)
+            return []
+        first = staging.next_offset
+        parts = self._stage(staging)
+        return [
+            *parts,
+            staging.add_receipt(
+                token, first if staging.next_offset == first + count else _SCATTERED
+            ),
+            staging.add_receipt(producer, epoch * _SEQUENCES + (sequence + count) % _SEQUENCES),
+        ]
+
+    def _stage(self, staging: Staging) -> list[Draft]:
+        if not any(self._effects.verbs):  # Only publishes.
+            draft = super().decide(staging)
+            return [] if draft is None else [draft]
+        plan = EffectPlan(staging, self._effects, self._reads)
+        plan.check()
+        self._placement = Placement(staging.next_offset, ())
+        return plan.stage()

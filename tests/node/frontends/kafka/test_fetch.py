@@ -1,0 +1,100 @@
+"""Kafka clients read fired events by position."""
+
+import trio
+
+from chronosdb.client import Event
+from chronosdb.node.frontends.kafka.schema import ErrorCode
+from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster, record, records_in
+
+
+async def test_a_long_poll_wakes_when_a_native_event_fires(autojump_clock):
+    async with kafka_broker(autojump_clock) as (node, db, raw):
+        due_ms, meta = node.now_ms + 3000, {"n": 1, "ok": True, "kafka.headers": b"\x7e"}
+        await db.publish("t", b"p", message_id="a", key=b"k", meta=meta, at=due_ms)
+        [found] = records_in((await raw.fetch(wait_s=30)).records)
+        assert 0 <= node.now_ms - due_ms <= 2
+        assert (found.key, found.value, found.timestamp) == (b"k", b"p", due_ms)
+        assert found.headers == [("n", b"1"), ("ok", b"true"), ("chronos-event-id", b"a")]
+
+
+async def test_a_long_poll_waits_for_min_bytes(autojump_clock):
+    async with kafka_broker(autojump_clock) as (_, _, raw):
+        await raw.produce(*(record(bytes(500), delay_ms=ms) for ms in (0, 1000, 2000)))
+        assert list(await raw.values(wait_s=30, min_bytes=1000)) == [0, 1]
+
+
+async def test_a_scattered_backlog_is_read_in_due_order_within_the_limit(autojump_clock):
+    async with kafka_broker(autojump_clock, record_cache_bytes=0) as (node, db, raw):
+        numbers, base_ms = range(2000), node.now_ms - 5000
+        events = [Event(payload=b"%d" % n, schedule_ts=base_ms + n) for n in numbers]
+        await db.publish_many("t", events[999::-1])
+        await db.publish_many("t", events[:999:-1])
+        assert await raw.values(partition_max_bytes=1) == {0: b"0"}
+        found = []
+        while data := (await raw.fetch(len(found), partition_max_bytes=20_000)).records:
+            assert len(data) <= 20_000
+            found += [(one.offset, int(one.value)) for one in records_in(data)]
+        assert found == [(n, n) for n in numbers]
+
+
+async def test_expired_events_leave_gaps(autojump_clock):
+    async with kafka_broker(autojump_clock) as (node, db, raw):
+        for expires_at in (node.now_ms + 500, None, node.now_ms + 500):
+            await db.publish("t", b"p", expires_at=expires_at)
+        await trio.sleep(1)
+        assert await raw.values(wait_s=1) == {1: b"p"}
+        gap = (await raw.fetch(2, wait_s=1)).records
+        assert (int.from_bytes(gap[:8]), records_in(gap)) == (2, [])
+
+
+async def test_every_version_fetches(autojump_clock):
+    async with kafka_broker(autojump_clock) as (_, _, raw):
+        await raw.produce(record())
+        [info] = (await raw.request("metadata", 12, topics=None)).topics
+        topics = [{"topic": "t", "topic_id": info.topic_id, "partitions": [{}]}]
+        for version in range(4, 18):
+            [result] = (await raw.request("fetch", version, topics=topics)).responses[0].partitions
+            assert (result.high_watermark, len(records_in(result.records))) == (1, 1)
+
+
+async def test_wrong_offsets_and_epochs_are_reported(autojump_clock):
+    async with kafka_broker(autojump_clock) as (_, _, raw):
+        for offset in (-1, 1):
+            assert (await raw.fetch(offset)).error_code == ErrorCode.offset_out_of_range
+        future = await raw.fetch(current_leader_epoch=99)
+        assert future.error_code == ErrorCode.unknown_leader_epoch
+
+
+async def test_deleting_the_topic_ends_a_long_poll(autojump_clock):
+    async with kafka_broker(autojump_clock) as (_, db, raw), trio.open_nursery() as nursery:
+
+        async def delete():
+            await trio.sleep(1)
+            await db.delete_topic("t")
+
+        nursery.start_soon(delete)
+        with trio.fail_after(5):
+            assert (await raw.fetch(wait_s=30)).error_code == ErrorCode.unknown_topic_or_partition
+
+
+async def test_offsets_are_listed_by_fire_time(autojump_clock):
+    async with kafka_broker(autojump_clock) as (node, _, raw):
+        now_ms = node.now_ms
+        await raw.produce(*(record(schedule_ts=now_ms + ms) for ms in (9000, 2000, 1000)))
+        await trio.sleep(3)
+        wanted = [{"timestamp": t} for t in (-2, -1, 0, now_ms + 2000, now_ms + 2500, 2**63 - 1)]
+        reply = await raw.request("list_offsets", 6, topics=[{"name": "t", "partitions": wanted}])
+        assert [one.offset for one in reply.topics[0].partitions] == [0, 2, 0, 1, -1, -1]
+
+
+async def test_an_isolated_leader_does_not_reset_a_consumer(autojump_clock):
+    async with kafka_cluster(autojump_clock) as nodes:
+        old = (await nodes.wait_for_leaders()).leaders[0]
+        await trio.sleep(1)
+        raw = await RawKafka.connect(nodes[old])
+        assert await raw.values() == {}
+        for other in nodes.nodes.keys() - {old}:
+            nodes.hosts.cut(old, other)
+        await trio.sleep(2)
+        assert (await raw.fetch(1)).error_code == ErrorCode.not_leader_or_follower
+        nodes.hosts.heal()
