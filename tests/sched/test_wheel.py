@@ -53,7 +53,11 @@ class WheelAgainstSortedList(RuleBasedStateMachine):
         self.wheel = Wheel(now_ms, slots=slots, tail_max=tail_max)
         self.model: list[tuple[int, int]] = []
 
-    @rule(distances=st.lists(distances, max_size=30), sign=st.sampled_from([1, 1, 1, -1]))
+    @rule(
+        distances=st.lists(distances, max_size=30)
+        | st.lists(distances, max_size=10).map(lambda few: few * 20),
+        sign=st.sampled_from([1, 1, 1, -1]),
+    )
     def insert(self, distances: list[int], sign: int) -> None:
         timers = [
             (min(self.now_ms + sign * distance, LAST_MS), self.next_key + i)

@@ -104,11 +104,14 @@ class Clock:
             await signal.wait()
             return
         left_s = (until_ms * 1_000_000 - self._wall_ns()) / 1e9
+        if left_s <= 0:
+            await trio.lowlevel.checkpoint()
+            return
         is_soon = not self._watched or left_s * 1000 <= _SOON_MS
         self._waiting[signal] = inf if is_soon else until_ms - _SOON_MS
         try:
             if is_soon:
-                deadline_s = trio.current_time() + max(0.0, left_s)
+                deadline_s = trio.current_time() + left_s
                 if self._alarm is not None:
                     self._alarm.ring_at(deadline_s)
                 with trio.move_on_at(deadline_s):

@@ -13,6 +13,8 @@ from chronosdb.node.runtime.streams import Stream
 _DELIVERY_BYTES: Final = 4 * 1024 * 1024
 #: The target size of one write. Progress is reported after each write.
 _WRITE_BYTES: Final = 256 * 1024
+#: An immediate write takes up to this many queued bytes with it.
+_FLUSH_BYTES: Final = 4096
 #: Reading pauses while this many bytes are queued, so a client must read its responses.
 _RESPONSE_BYTES: Final = 16 * 1024 * 1024
 
@@ -25,6 +27,8 @@ class Outbox:
         self._frames: deque[bytes] = deque()
         self._nbytes = 0
         self._filled = Signal()
+        #: Whether the writer task is in the middle of a write.
+        self._sending = False
         self.closing = False
         #: Whether deliveries are paused because the client may be gone.
         self.held = False
@@ -40,8 +44,12 @@ class Outbox:
         return self._nbytes > _RESPONSE_BYTES
 
     def add(self, frame: bytes, *, immediate: bool) -> None:
-        """Queue a frame. If `immediate` is set and the queue is empty, try to write it now."""
-        if immediate and not self._nbytes:
+        """Queue a frame. If `immediate` is set and the queue is short, try to write it all now."""
+        if immediate and self._nbytes < _FLUSH_BYTES and not self._sending:
+            if self._frames:
+                frame = b"".join((*self._frames, frame))
+                self._frames.clear()
+                self._nbytes = 0
             frame = frame[self._stream.send_now(frame) :]
             if not frame:
                 return
@@ -63,8 +71,11 @@ class Outbox:
         while self._frames or not self.closing:
             if not self._frames:
                 await self._filled.wait()
+                continue
             data = b"".join(self._take())
+            self._sending = True
             await self._stream.send_all(data)
+            self._sending = False
             was_full = not self.has_capacity
             self._nbytes -= len(data)
             on_sent(was_full and self.has_capacity)

@@ -313,8 +313,12 @@ class Committer:
                 await self._drop_segments()
                 # This may hit corruption, so it runs while `_refuse_all` can reach every proposal.
                 self._slide_window(self._env.clock.now_ms())
+                position = self.end_position
                 await self._commit(self._admit(self._queue.take()))
                 self._writing = False
+                if self._was_inline and self.end_position > position:
+                    # Have the fired events delivered before the next write blocks the event loop.
+                    await trio.lowlevel.checkpoint()
         await self._drop_segments()
 
     def _admit(self, proposals: Sequence[Proposal]) -> Sequence[Proposal]:

@@ -6,9 +6,11 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial
 from itertools import compress, count
-from typing import Final, NamedTuple, cast
+from typing import Final, cast
 
 import numpy as np
+from msgspec import Struct
+from msgspec.structs import replace
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.page import Page
@@ -38,7 +40,7 @@ Outcome = Callable[[ChronosError | None], None]
 PublishOutcome = Callable[["Placement | ChronosError"], None]
 
 
-class Placement(NamedTuple):
+class Placement(Struct, frozen=True):
     """The offsets assigned to the events of a published batch.
 
     They are normally consecutive from `first_offset`. Otherwise, `offsets` lists each one.
@@ -127,10 +129,10 @@ class PublishProposal:
 
     def _note_states(self, staging: Staging) -> None:
         assert self._placement is not None
-        _, offsets, duplicates, _ = self._placement
+        offsets, duplicates = self._placement.offsets, self._placement.duplicates
         if offsets and duplicates:
             states = list(map(staging.event_state, compress(offsets, duplicates)))
-            self._placement = self._placement._replace(states=states)
+            self._placement = replace(self._placement, states=states)
 
     def committed(self) -> None:
         assert self._placement is not None
