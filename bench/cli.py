@@ -20,6 +20,7 @@ from bench.peers import suite
 from bench.pieces import (
     blocking,
     burst,
+    dashboard,
     drain,
     handlers,
     idle,
@@ -55,6 +56,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "partitions": partitions.piece,
     "idle": idle.piece,
     "replication": replication.piece,
+    "dashboard": dashboard.piece,
     "secure": secure.piece,
     "workers": workers.piece,
 }

@@ -47,6 +47,8 @@ class Load:
     #: The topic's replication and acks settings; None uses the node's default.
     replicas: int | None = None
     acks: str | None = None
+    #: Shortens the payloads of `encoded_batches`.
+    payload_bytes: int = PAYLOAD_BYTES
 
     def __post_init__(self) -> None:
         assert self.count > 0, "count must be positive"
@@ -84,7 +86,7 @@ class Load:
             yield encode_columns(
                 ids=list(map(str.encode, _ids(numbers))),
                 dues=[due_ms or NOW for due_ms in self._dues(numbers)],
-                payloads=list(map(payload, numbers)),
+                payloads=[payload(number)[: self.payload_bytes] for number in numbers],
                 keys=(),
                 metas=(),
                 flags=(),

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final
 
+import numpy as np
 import trio
 
 from chronosdb.node.broker.broker import Broker
@@ -61,16 +62,17 @@ class TimelineReporter:
         for reading in await read_topics(self._broker, request.now_ms):
             name, counters = reading.topic, reading.counters
             totals[name] = [counters.published, counters.fired, *counters.lateness_ms.counts]
+            pending, *buckets = due[name].tolist() if name in due else [0]
             topics.append(
                 m.TopicTimeline(
                     name=name,
                     partitions=reading.partitions,
                     unknown=unread[name],
-                    pending=reading.pending,
+                    pending=pending,
                     overdue_ms=reading.overdue_ms,
                     dead_letters=letters[name],
                     lag=reading.lag,
-                    due=due[name].tolist() if name in due else [],
+                    due=buckets,
                 )
             )
         return f.TimelineReport(topics, totals)
@@ -78,7 +80,7 @@ class TimelineReporter:
     async def _count_due(
         self, partitions: Sequence[Partition], now_ms: int
     ) -> tuple[dict[str, Int64s], Counter[str]]:
-        """Return each topic's bucket counts, and how many of its partitions could not be read."""
+        """Return each topic's sum of `_read`, and how many of its partitions could not be read."""
         axes = [
             range(axis.start_ms, axis.start_ms + axis.size * axis.step_ms + 1, axis.step_ms)
             for axis in axes_at(now_ms)
@@ -101,8 +103,10 @@ class TimelineReporter:
 
 
 async def _read(partition: Partition, axes: Sequence[range]) -> Int64s | None:
+    """Return the number of pending events, followed by the bucket counts of the same instant."""
+    timers = partition.state.timers
     for _ in range(_ATTEMPTS):
-        reader = partition.state.timers.counts.reader()
+        pending, reader = len(timers.pending), timers.counts.reader()
         if (counts := await partition.events.in_thread(partial(reader.count, axes))) is not None:
-            return counts
+            return np.append(pending, counts)
     return None

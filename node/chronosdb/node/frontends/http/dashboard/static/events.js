@@ -172,10 +172,10 @@ function knownCount(axes, topic, { start, end, key }) {
 
 const eventTable = (topic, rows) =>
   table(rows, [
-    ["Id", (event) => eventLink(topic, event), "fifth"],
-    ["State", stateBadge, "narrow"],
-    ["Due", (event) => time(event.schedule_ts), "quarter"],
-    ["Key", (event) => mono(content(event, "key")), "fifth"],
+    ["Id", (event) => eventLink(topic, event)],
+    ["State", stateBadge],
+    ["Due", (event) => time(event.schedule_ts)],
+    ["Key", (event) => mono(content(event, "key"))],
     ["Payload", (event) => mono(content(event, "payload")), "rest"],
   ]);
 

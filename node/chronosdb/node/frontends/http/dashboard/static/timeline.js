@@ -39,7 +39,8 @@ export async function timeline(params) {
   const data = await get("/timeline", { topic: params.topic });
   if (!data.topics.length) return [heading("Timeline", "What fires when"), firstSteps()];
   const { axes } = data;
-  const axis = axes.find(({ name }) => name === params.range) ?? axes[0];
+  const hasEvents = (one) => data.topics.some((topic) => dueOn(axes, one, topic).some(Boolean));
+  const axis = axes.find(({ name }) => name === params.range) ?? axes.find(hasEvents) ?? axes[0];
   const letters = new Map(data.topics.map((topic) => [topic.name, topic.dead_letters]));
   const topics = data.topics
     .filter((topic) => params.topic || topic.pending || !topic.name.endsWith(".dlq"))
@@ -49,7 +50,7 @@ export async function timeline(params) {
       shown: dueOn(axes, axis, topic),
       letters: letters.get(`${topic.name}.dlq`),
     }));
-  for (const { name, pending } of topics) {
+  for (const { name, pending } of topics.toSorted((a, b) => sum(b.shown) - sum(a.shown))) {
     if (pending && !colors.has(name) && colors.size < COLORS)
       colors.set(name, `var(--series-${colors.size})`);
   }
