@@ -23,6 +23,14 @@ async def test_an_immediate_frame_is_written_without_the_pump() -> None:
     assert await client.receive_some() == b"one"
 
 
+async def test_an_immediate_frame_takes_queued_ones_with_it() -> None:
+    stream, _ = stream_pair()
+    writes, outbox = overheard(stream), Outbox(stream)
+    outbox.add(b"one", immediate=False)
+    outbox.add(b"two", immediate=True)
+    assert writes == [b"onetwo"]
+
+
 async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> None:
     del clock
     stream, _ = stream_pair()

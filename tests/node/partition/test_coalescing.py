@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -98,3 +99,28 @@ async def test_each_publish_of_a_coalesced_record_gets_its_own_response(clock):
         published = [r.offsets for r in open_log(node.disk).scan() if r.kind == Kind.PUBLISH]
         assert sum(published) == 5
         assert len(published) < 5
+
+
+@pytest.mark.parametrize("size", [1, 16_000, 20_000])
+@pytest.mark.parametrize(
+    ("requests", "offsets"),
+    [
+        ("a b c d e f", [1, 2, 3, 4, 5, 6]),
+        ("a b a", [1, 2, 1]),
+        ("a bc d b", [1, 2, 4, 2]),
+        ("a b c d e a", [1, 2, 3, 4, 5, 1]),
+    ],
+)
+async def test_publishes_of_the_same_write_group_keep_their_order_and_are_deduplicated(
+    clock, size, requests, offsets
+):
+    async with topic_broker(clock) as (node, client):
+        with node.threads.held("_write"):
+            await client.publish_later(event("first"))
+            await node.wait(1)
+            sent = [
+                await client.publish_later(*(event(name, payload=bytes(size)) for name in names))
+                for names in requests.split()
+            ]
+            await node.wait(1)
+        assert [(await client.reply(request)).first_offset for request in sent] == offsets

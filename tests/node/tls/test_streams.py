@@ -64,6 +64,28 @@ async def test_reads_of_any_size_return_all_data_and_the_end(pki, version, step:
         assert await server.receive_some() == b""
 
 
+@pytest.mark.parametrize("wants_more", [False, True])
+async def test_a_receiver_gets_all_data_however_often_it_pauses(pki, wants_more: bool) -> None:
+    data, received = Random(1).randbytes(1_000_000), bytearray()
+
+    def receiver(chunk) -> bool:
+        received.extend(chunk)
+        return wants_more
+
+    async with connected(pki, client_context(pki.ca)) as (client, server):
+
+        async def send() -> None:
+            await client.send_all(data)
+            await client.transport_stream.send_eof()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send)
+            while await server.receive_while(receiver):
+                assert not wants_more
+        await trio.aclose_forcefully(client)
+    assert received == data
+
+
 async def test_data_that_send_now_could_not_finish_is_sent_once(pki) -> None:
     data = Random(1).randbytes(8_000_000)
     async with connected(pki, client_context(pki.ca)) as (client, server):
