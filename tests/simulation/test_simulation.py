@@ -44,8 +44,8 @@ def test_a_bad_disk_causes_no_outage_or_false_alert(seed):
 @pytest.mark.slow
 def test_a_run_is_the_same_in_another_process() -> None:
     """The digest depends on neither the hash seed nor earlier runs in the process."""
-    here = run(3, trouble_s=TROUBLE_S).digest
-    command = [sys.executable, "-m", "tests.simulate", "--seed", "3", "--trouble", str(TROUBLE_S)]
+    here = run(7, trouble_s=6).digest
+    command = [sys.executable, "-m", "tests.simulate", "--seed", "7", "--trouble", "6"]
     there = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert there.stdout.splitlines()[-1] == f"digest {here}"
 
