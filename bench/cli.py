@@ -24,6 +24,7 @@ from bench.pieces import (
     drain,
     handlers,
     idle,
+    kafka,
     latency,
     lateness,
     partitions,
@@ -58,6 +59,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "replication": replication.piece,
     "dashboard": dashboard.piece,
     "secure": secure.piece,
+    "kafka": kafka.piece,
     "workers": workers.piece,
 }
 

@@ -74,7 +74,7 @@ class Load:
             yield [
                 Event(payload=payload(number), schedule_ts=due_ms, message_id=name)
                 for number, due_ms, name in zip(
-                    numbers, self._dues(numbers), _ids(numbers), strict=True
+                    numbers, self.dues(numbers), _ids(numbers), strict=True
                 )
             ]
 
@@ -85,14 +85,15 @@ class Load:
             numbers = range(start, min(start + self.batch, end))
             yield encode_columns(
                 ids=list(map(str.encode, _ids(numbers))),
-                dues=[due_ms or NOW for due_ms in self._dues(numbers)],
+                dues=[due_ms or NOW for due_ms in self.dues(numbers)],
                 payloads=[payload(number)[: self.payload_bytes] for number in numbers],
                 keys=(),
                 metas=(),
                 flags=(),
             )
 
-    def _dues(self, numbers: range) -> list[int] | list[None]:
+    def dues(self, numbers: range) -> list[int] | list[None]:
+        """Return the due times of the events with these numbers."""
         due_ms, span_ms, windows = self.due_ms, self.span_ms, self.windows
         if due_ms is None:
             return [None] * len(numbers)
