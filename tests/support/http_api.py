@@ -1,9 +1,16 @@
 """An HTTP client for in-process nodes, which calls their ASGI application in virtual time."""
 
-from functools import partialmethod
+from contextlib import asynccontextmanager
+from functools import partial, partialmethod
 from itertools import cycle
 
 import httpx
+import pytest
+import trio
+
+from chronosdb.node.frontends.http.asgi import run_draining
+from tests.support.in_cluster import cluster
+from tests.support.in_process import broker
 
 
 class Api:
@@ -14,7 +21,7 @@ class Api:
         self._headers = {"authorization": f"Bearer {token}"} if token else {}
 
     async def send(self, method, path, **options):
-        transport = httpx.ASGITransport(next(self._machines).node.site)
+        transport = httpx.ASGITransport(partial(run_draining, next(self._machines).node.site))
         async with httpx.AsyncClient(
             transport=transport, base_url="http://localhost/api/v1", headers=self._headers
         ) as client:
@@ -40,3 +47,39 @@ class Api:
             page = await self.get(path, cursor=cursor, **query)
             items, cursor = items + page[field], page["next"]
         return items
+
+
+@asynccontextmanager
+async def standalone_api(clock, **settings):
+    """Run one node with a topic "t" of three partitions; yield an `Api` and the node."""
+    async with broker(clock) as node:
+        await Api(node).put("/topics/t", partitions=3, settings=settings)
+        yield Api(node), node
+
+
+@asynccontextmanager
+async def cluster_api(clock, **settings):
+    """Run three nodes that each lead a partition of topic "t"; yield an `Api` and the cluster."""
+    async with cluster(clock) as nodes:
+        await trio.sleep(2)  # Lets every node register before partitions are placed.
+        api = Api(*nodes.running)
+        await api.put("/topics/t", partitions=3, settings=settings)
+        assert len(set((await nodes.wait_for_leaders()).leaders)) == 3
+        yield api, nodes
+
+
+everywhere = pytest.mark.parametrize("start", [standalone_api, cluster_api])
+
+
+async def publish(api, count, **fields):
+    """Publish the events "e0", "e1" and so on to topic "t". A field may be a function of n."""
+    events = [
+        {"message_id": f"e{n}", "payload": "x"}
+        | {name: value(n) if callable(value) else value for name, value in fields.items()}
+        for n in range(count)
+    ]
+    return (await api.post("/topics/t/batch", events=events))["results"]
+
+
+def ids(events):
+    return [event["message_id"] for event in events]

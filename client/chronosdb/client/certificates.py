@@ -38,6 +38,21 @@ class Chain(NamedTuple):
     expires_ms: int
 
 
+def host_names(pem: bytes) -> frozenset[str]:
+    """Return the lowercase DNS names, including wildcards, of a chain's first certificate."""
+    try:
+        extensions = x509.load_pem_x509_certificate(pem).extensions
+        names = extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except (
+        ValueError,
+        x509.ExtensionNotFound,
+        x509.DuplicateExtension,
+        x509.UnsupportedGeneralNameType,
+    ):
+        return frozenset()
+    return frozenset(name.lower() for name in names.get_values_for_type(x509.DNSName))
+
+
 def read_chain(pem: bytes) -> Chain:
     """Parse a certificate and its intermediates, or raise ValueError."""
     chain = x509.load_pem_x509_certificates(pem)

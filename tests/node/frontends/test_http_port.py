@@ -49,9 +49,9 @@ class LargePage(server.Endpoints):
     async def respond(self, _path, _credentials):
         return 200, server.TEXT, bytes(32 * 1024 * 1024)
 
-    async def _respond(self, scope, send):
+    async def _respond(self, scope, receive, send):
         try:
-            await super()._respond(scope, send)
+            await super()._respond(scope, receive, send)
         finally:
             self.sent.set()
 

@@ -112,7 +112,9 @@ class Node:
         site = LazyApplication(lambda: self.service if self._serving else None, self._env)
         secret = cache(partial(read_secret, self._env, config))
         #: The ASGI application of the HTTP API and the dashboard.
-        self.site = self._health.site = Guard(with_forwarded_client(site, secret), config)
+        self.site = self._health.site = Guard(
+            with_forwarded_client(site, secret), config, self._tls.covers
+        )
         self._http_address: str | None = None
         self._admin_token: str | None = None
         #: None until startup has determined whether the node is standalone.

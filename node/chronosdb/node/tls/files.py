@@ -34,6 +34,7 @@ class Loaded:
     workers: ssl.SSLContext
     starts_ms: int
     expires_ms: int
+    hosts: frozenset[str]
 
     def invalidity(self, now_ms: int) -> str:
         """Return "has expired" or "is not valid yet", or "" if the certificate is valid."""
@@ -86,7 +87,7 @@ class TlsFiles:
     def _load(self, previous: Loaded | None) -> Loaded:
         """Load the files if their content differs. Times would miss a swapped symbolic link."""
         # Imported here, because it costs a node without TLS memory and startup time.
-        from chronosdb.client.certificates import read_chain  # noqa: PLC0415
+        from chronosdb.client.certificates import host_names, read_chain  # noqa: PLC0415
 
         contents = [_read(path) for path in (self.cert, self._key, self._ca) if path]
         digest = hashlib.sha256(b"\0".join(contents)).digest()
@@ -98,7 +99,9 @@ class TlsFiles:
             raise InvalidArgument(f"{self.cert} is not a certificate in PEM format") from None
         server = server_context(self._ca, self.cert, self._key)
         peers, workers = client_context(self._ca), pinned_context(leaf)
-        return Loaded(digest, server, peers, workers, starts_ms, expires_ms)
+        return Loaded(
+            digest, server, peers, workers, starts_ms, expires_ms, host_names(contents[0])
+        )
 
 
 def _read(path: str) -> bytes:

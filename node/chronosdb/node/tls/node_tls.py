@@ -61,6 +61,11 @@ class NodeTls:
             self._allow_plaintext,
         )
 
+    def covers(self, host: str) -> bool:
+        """Return whether the node's current certificate is valid for a lowercase host name."""
+        names = {host, "*." + host.partition(".")[2]}
+        return self.files is not None and not names.isdisjoint(self.files.current.hosts)
+
     def workers_context(self) -> ssl.SSLContext | None:
         """Return the `tls` argument for connecting a client to this machine's workers."""
         return None if self.files is None else self.files.current.workers

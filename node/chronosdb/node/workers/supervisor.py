@@ -98,7 +98,7 @@ class Supervisor:
         config, network = self._config, self._tls.network(workers=True)
         secret = self._env.disk.read_file(worker_identity.secret_path(config.data_dir)).strip()
         endpoints = WorkerEndpoints(workers, network)
-        endpoints.site = Guard(WorkerProxy(workers, network, secret), config)
+        endpoints.site = Guard(WorkerProxy(workers, network, secret), config, self._tls.covers)
         return endpoints
 
     async def _cancel_on_stop(self, scope: trio.CancelScope) -> None:

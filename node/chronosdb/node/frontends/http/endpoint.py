@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from functools import partialmethod
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar, get_type_hints
 
 import msgspec
@@ -12,6 +12,7 @@ from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.unreadable import UNREADABLE
 
 PREFIX: Final = "/api/v1"
+_PAYLOAD_HINT: Final = "; to publish any JSON value, use the field json"
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
 
@@ -58,32 +59,38 @@ class Endpoint:
                 try:
                     arguments[name] = self._decoders[name].decode(raw)
                 except UNREADABLE as error:
-                    raise InvalidArgument(f"invalid {name}: {error}") from None
+                    hint = _PAYLOAD_HINT if str(error).endswith(".payload`") else ""
+                    raise InvalidArgument(f"invalid {name}: {error}{hint}") from None
             elif raw != b"{}":  # Ignoring an option such as dry_run could do harm.
                 raise InvalidArgument(f"this request takes no {name}; see {PREFIX}/openapi.json")
         return arguments
 
 
-class Routes:
-    """The endpoints on one subject."""
+@dataclass(frozen=True, slots=True)
+class _Declarer:
+    routes: Routes
+    method: str
 
-    def __init__(self, tag: str) -> None:
-        self._tag = tag
-        self.endpoints: list[Endpoint] = []
-
-    def _route(
-        self, method: str, path: str, *, public: bool = False, timeout_s: float = 30.0
+    def __call__(
+        self, path: str, *, public: bool = False, timeout_s: float = 30.0
     ) -> Callable[[Handler], Handler]:
         def declare(handler: Handler) -> Handler:
-            self.endpoints.append(
-                Endpoint(method, path, self._tag, handler, public=public, timeout_s=timeout_s)
+            self.routes.endpoints.append(
+                Endpoint(
+                    self.method, path, self.routes.tag, handler, public=public, timeout_s=timeout_s
+                )
             )
             return handler
 
         return declare
 
-    get = partialmethod(_route, "GET")
-    put = partialmethod(_route, "PUT")
-    post = partialmethod(_route, "POST")
-    patch = partialmethod(_route, "PATCH")
-    delete = partialmethod(_route, "DELETE")
+
+class Routes:
+    """The endpoints on one subject, declared with decorators such as `@routes.get(path)`."""
+
+    def __init__(self, tag: str) -> None:
+        self.tag = tag
+        self.endpoints: list[Endpoint] = []
+        self.get, self.put, self.post, self.patch, self.delete = (
+            _Declarer(self, method) for method in ("GET", "PUT", "POST", "PATCH", "DELETE")
+        )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from ipaddress import ip_address
 from typing import Final
 
@@ -41,7 +42,8 @@ def disabled_reason(config: Config) -> str | None:
 class Guard:
     """ASGI middleware that refuses requests if the API is off, or if another site sent them."""
 
-    def __init__(self, app: App, config: Config) -> None:
+    def __init__(self, app: App, config: Config, is_certified: Callable[[str], bool]) -> None:
+        self._is_certified = is_certified
         self._app = app
         self._disabled = disabled_reason(config)
         self._loopback = config.http is None or config.http.is_loopback
@@ -90,7 +92,7 @@ class Guard:
         if (match := _AUTHORITY.fullmatch(authority)) is None:
             return False
         host = (match[1] or match[2]).removesuffix(".")
-        if host in self._hosts:
+        if host in self._hosts or self._is_certified(host):
             return True
         try:  # DNS rebinding needs a name, so any address that can lead to this port is safe.
             return ip_address(host).is_loopback or not self._loopback

@@ -78,7 +78,10 @@ class NewContent(Keyed, kw_only=True):
 
     def raw_payload(self) -> bytes:
         """Return the validated payload. JSON is compacted, but its numbers keep all digits."""
-        json = msgspec.json.format(bytes(self.json), indent=-1) if self.json else None
+        try:
+            json = msgspec.json.format(bytes(self.json).decode(), indent=-1) if self.json else None
+        except (UnicodeError, RecursionError):
+            raise InvalidArgument("json must be UTF-8, and not too deeply nested") from None
         payload = one_of(payload=self.payload, payload_base64=self.payload_base64, json=json)
         if payload is None:
             raise InvalidArgument("give payload (text), payload_base64 or json (any JSON value)")

@@ -1,0 +1,154 @@
+"""Pulling and settling events, with each request sent to another node."""
+
+import trio
+
+from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
+
+G = "/topics/t/groups/g"
+LETTERS = "/topics/t/dead-letters"
+
+
+async def pull(api, **options):
+    return (await api.post(G + "/pull", **options))["events"]
+
+
+async def settle(api, verb, events, status=204, **options):
+    return await api.post(f"{G}/{verb}", status, receipts=[e["receipt"] for e in events], **options)
+
+
+async def lag(api):
+    return (await api.get("/topics/t/groups"))["groups"][0]["lag"]
+
+
+@everywhere
+async def test_competing_workers_receive_each_event_once_and_on_time(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        received = []
+
+        async def work():
+            while events := await pull(api, limit=3, wait=2):
+                now_ms = (await api.get("/whoami"))["now_ms"]
+                assert len(events) <= 3
+                assert all(0 <= now_ms - event["schedule_ts"] < 50 for event in events)
+                received.extend(events)
+                await settle(api, "ack", events)
+
+        published = await publish(api, 30, after=lambda n: 1.3 + n // 10 * 0.37)
+        async with trio.open_nursery() as nursery:
+            for _ in range(5):
+                nursery.start_soon(work)
+        assert sorted(ids(received)) == sorted(ids(published))
+        assert await lag(api) == 0
+
+
+@everywhere
+async def test_a_backlog_in_one_partition_starves_no_other(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        await publish(api, 150)
+        assert {(await pull(api))[0]["partition"] for _ in range(25)} == {0, 1, 2}
+
+
+@everywhere
+async def test_a_lease_lasts_until_its_extended_deadline(autojump_clock, start):
+    async with start(autojump_clock, ack_timeout_ms=1000, backoff_ms=1) as (api, _):
+        await publish(api, 1)
+        first = await pull(api)
+        await settle(api, "extend", first, lease="3s")
+        await trio.sleep(2.5)
+        assert await pull(api) == []
+        assert (await pull(api, wait=1))[0]["attempt"] == 2
+        refusal = await settle(api, "nack", first, 409)
+        assert refusal["details"] == {"lost": [first[0]["receipt"]]}
+        await settle(api, "ack", first)
+        assert await lag(api) == 0
+
+
+async def test_a_late_ack_does_not_free_a_key_that_another_worker_handles(autojump_clock):
+    async with standalone_api(autojump_clock, ack_timeout_ms=1000, backoff_ms=1) as (api, _):
+        await publish(api, 2, key="k")
+        late, current = await pull(api, mode="keyed", limit=9), await pull(api, wait=5)
+        assert ids(late) == ids(current) == ["e0"]
+        await settle(api, "ack", late)
+        assert await pull(api) == []
+        await settle(api, "ack", current)
+        assert ids(await pull(api)) == ["e1"]
+
+
+async def test_a_receipt_is_void_in_another_group_and_after_a_reset(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 1)
+        old = await pull(api)
+        await settle(api, "ack", (await api.post(G + "2/pull"))["events"], 400)
+        await trio.sleep(0.01)
+        await api.post(G + "/reset", to="earliest", force=True)
+        assert ids(await pull(api)) == ["e0"]
+        for verb in ("ack", "nack"):
+            await settle(api, verb, old, 409)
+        assert await lag(api) == 1
+
+
+@everywhere
+async def test_an_abandoned_poll_leases_nothing_and_leaves_the_group(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        with trio.move_on_after(0.5):
+            await pull(api, wait=60)
+        await publish(api, 9)
+        await settle(api, "ack", events := await pull(api, limit=99))
+        assert [event["attempt"] for event in events] == [1] * 9
+        await trio.sleep(2.5)
+        await api.delete(G, 204)
+        await settle(api, "ack", events, 404)
+        await api.delete("/topics/t", 204)
+
+
+async def test_acks_and_publishes_survive_a_failover(autojump_clock):
+    async with cluster_api(autojump_clock) as (before, nodes):
+        await publish(before, 12)
+        events = await pull(before, limit=12)
+        await nodes["n2"].kill()
+        api = Api(*nodes.running)
+        await settle(api, "ack", events)
+        new = (await publish(api, 24))[12:]
+        assert sorted(ids(await pull(api, limit=99))) == sorted(ids(new))
+
+
+async def test_a_restart_keeps_acks_and_redelivers_the_rest(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, node):
+        await publish(api, 9)
+        events = await pull(api, limit=9)
+        await settle(api, "ack", events[:3])
+        await node.crash()
+        await node.start()
+        await settle(api, "ack", events[3:6])
+        assert sorted(ids(await pull(api, limit=9))) == sorted(ids(events[6:]))
+
+
+async def test_python_consumers_share_a_group_unless_it_is_ordered(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, node), node.library() as db:
+        await publish(api, 1)
+        held = await pull(api)
+        await api.post(G + "/pull", 409, mode="keyed")
+        async with db.consume("t", group="g", mode="shared") as events, db.consume("t", group="g2"):
+            await settle(api, "nack", held, delay=0)
+            assert (await events.receive(timeout=1)).attempt == 2
+            assert "'ordered'" in (await api.post(G + "2/pull", 409))["detail"]
+
+
+@everywhere
+async def test_dead_letters_are_listed_retried_and_purged(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        assert await api.pages(LETTERS, "dead_letters") == []
+        await publish(api, 9, meta={"reason": "mine"})
+        events = await pull(api, limit=9)
+        await settle(api, "nack", events[:4], dead_letter=True, reason="<a>")
+        await settle(api, "nack", events[4:], dead_letter=True, reason="b")
+        await trio.sleep(1)
+        letters = await api.pages(LETTERS, "dead_letters", limit=3, reason="<a>")
+        assert [letter["meta"] for letter in letters] == [{"reason": "mine"}] * 4
+        for dry_run in (True, False):
+            assert (await api.post(LETTERS + "/retry", reason="<a>", dry_run=dry_run))["count"] == 4
+        assert sorted(ids(await pull(api, limit=9))) == sorted(ids(events[:4]))
+        assert (await api.post(LETTERS + "/purge", ids=[]))["count"] == 0
+        assert (await api.post(LETTERS + "/purge", ids=ids(events[4:8])))["count"] == 4
+        [left] = await api.pages(LETTERS, "dead_letters")
+        assert left["failure"]["message_id"] == events[8]["message_id"]

@@ -1,0 +1,168 @@
+"""Publishing, finding, listing, changing and replaying events over HTTP."""
+
+from base64 import b64encode
+from urllib.parse import quote
+
+import pytest
+import trio
+
+from chronosdb.node.api.access import ANONYMOUS
+from chronosdb.node.frontends.http import call
+from chronosdb.wire import Row, encode_batch, partition_for
+from chronosdb.wire.limits import MAX_PAYLOAD_BYTES
+from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
+from tests.support.in_process import START_MS
+
+EVENTS = "/topics/t/events"
+LATER = START_MS + 3_600_000
+
+
+@everywhere
+async def test_an_event_is_published_moved_and_cancelled_without_its_key(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        event = {"message_id": "a1", "payload": "hi", "after": "10m", "key": "k"}
+        assert not (await api.post(EVENTS, **event))["duplicate"]
+        await trio.sleep(0.01)
+        assert (await api.post(EVENTS, **event))["state"] == "pending"
+        await api.post(EVENTS, 409, **event | {"payload": "new"})
+        await api.post(EVENTS + "?replace=true", **event | {"payload": "new"})
+        await api.patch(EVENTS + "/a1", at=LATER)
+        found = await api.get(EVENTS + "/a1")
+        assert (found["state"], found["payload"], found["schedule_ts"]) == ("pending", "new", LATER)
+        await api.delete(EVENTS + "/a1")
+        refusal = await api.patch(EVENTS + "/a1", 409, at="now")
+        assert refusal["details"] == {"outcome": "cancelled"}
+        await api.delete(EVENTS + "/a2", 404)
+
+
+async def test_a_new_topic_is_usable_through_every_node_at_once(autojump_clock):
+    async with cluster_api(autojump_clock) as (api, _):
+        for name in ("events", "count", "groups", "partitions", "replay", "dead-letters"):
+            await api.put(f"/topics/{name}", partitions=3)
+            await api.get(f"/topics/{name}/{name}")
+
+
+async def test_content_is_the_same_for_the_python_client(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, node), node.library() as db:
+        meta = {"s": "é", "n": 1, "f": 0.5, "t": True, "none": None, "b": {"base64": "/w=="}}
+        fields = {"message_id": "a", "key_base64": "/g==", "payload_base64": "/wA=", "meta": meta}
+        await api.post(EVENTS, **fields)
+        assert fields.items() <= (await api.get(EVENTS + "/a")).items()
+        again = db.publish("t", b"\xff\0", message_id="a", key=b"\xfe", meta=meta | {"b": b"\xff"})
+        assert (await again).duplicate
+        for n, value in enumerate((None, 0, {"big": [10**30]})):
+            await api.post(EVENTS, message_id=str(n), json=value)
+            assert (await db.get("t", str(n))).json() == value
+
+
+async def test_a_cut_payload_stays_text(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 1, payload="ééé")
+        found = await api.get(EVENTS + "/e0", max_payload=3)
+        assert (found["payload"], found["payload_bytes"]) == ("é", 6)
+
+
+async def test_any_id_can_be_addressed(autojump_clock):
+    names = ["a", "a\n", "a/b", "a%2Fb", "a b+?#", "é", "<b>"]
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, len(names), message_id=names.__getitem__)
+        assert ids([await api.get(f"{EVENTS}/{quote(name, '')}") for name in names]) == names
+
+
+async def test_a_key_is_found_in_any_partition_and_spares_other_keys(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, node):
+        session, routed = node.node.service.session(ANONYMOUS), partition_for(b"k", b"", 3)
+        for partition, key in ((routed, b"other"), ((routed + 1) % 3, b"k")):
+            await session.publish("t", partition, encode_batch([Row(b"a", LATER, key, b"", key)]))
+        assert (await api.get(EVENTS + "/a", key="k"))["payload"] == "k"
+        assert await api.get("/topics/t/count", key="k") == {"count": 1}
+        await api.delete(EVENTS + "/a", key="k")
+        assert [event["key"] for event in await api.pages(EVENTS)] == ["other"]
+
+
+async def test_a_failed_batch_names_the_stored_events(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 1, payload="taken")
+        events = [{"message_id": f"e{n}", "payload": "", "at": LATER} for n in range(12)]
+        stored = (await api.post("/topics/t/batch", 409, events=events))["details"]["stored"]
+        assert stored
+        assert {f"e{n}" for n in stored} == set(ids(await api.pages(EVENTS)))
+
+
+@everywhere
+async def test_pages_list_each_event_once_in_due_order(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        await publish(api, 150, at=lambda n: LATER + n % 3, key=lambda n: f"k{n % 10}")
+        listed = await api.pages(EVENTS, limit=40)
+        assert len(set(ids(listed))) == 150
+        assert [event["schedule_ts"] - LATER for event in listed] == sorted([0, 1, 2] * 50)
+        where = {"key": "k0", "start": LATER + 1, "end": LATER + 2}
+        assert ids(await api.pages(EVENTS, limit=2, **where)) == [
+            f"e{n}" for n in range(10, 150, 30)
+        ]
+        assert await api.get("/topics/t/count", **where) == {"count": 5}
+
+
+async def test_a_request_that_runs_out_of_time_can_be_continued(autojump_clock, monkeypatch):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 150, at=LATER, key="k")
+        monkeypatch.setattr(call, "_WORK_S", 0)
+        assert 0 < len((await api.get(EVENTS))["events"]) < 100
+        assert ids(await api.pages(EVENTS)) == [f"e{n}" for n in range(150)]
+        assert (await api.post("/topics/t/cancel", all=True))["more"]
+
+
+@everywhere
+async def test_bulk_changes_affect_what_the_dry_run_counted(autojump_clock, start):
+    async with start(autojump_clock) as (api, _):
+        await publish(api, 400, at=lambda n: LATER + n, key="k")
+        await api.post(EVENTS, payload="", at=LATER + 500, expires_after=1)
+        for dry_run in (True, False):
+            done = await api.post("/topics/t/cancel", end=LATER + 10, dry_run=dry_run)
+            assert done == {"count": 10, "skipped": 0, "more": False}
+        move = {"all": True, "at": LATER + 5000}
+        assert (await api.post("/topics/t/reschedule", **move, dry_run=True))["count"] == 391
+        done = await api.post("/topics/t/reschedule", **move)
+        assert (done["count"], done["skipped"]) == (390, 1)
+        assert await api.get("/topics/t/count", start=LATER + 5000) == {"count": 390}
+        await api.post("/topics/t/reschedule", key="k", at="now")
+        await trio.sleep(0.1)
+        assert await api.get("/topics/t/count") == {"count": 1}
+
+
+@everywhere
+async def test_a_replay_matches_the_python_client(autojump_clock, start):
+    async with start(autojump_clock) as (api, nodes), nodes.library() as db:
+        await publish(
+            api, 60, after=lambda n: n % 2 * n, key=lambda n: str(n % 7), payload="x" * 999
+        )
+        await api.delete(EVENTS + "/e3")
+        orders = [{"by": by} for by in ("offset", "published", "fired", "scheduled")]
+        for options in (*orders, {"key": "3"}, {"partition": 1, "start": 2, "end": 5}):
+            expected = [(e.message_id, e.state) async for e in db.replay("t", **options)]
+            found = await api.pages("/topics/t/replay", limit=25, **options)
+            assert [(e["message_id"], e["state"]) for e in found] == expected != []
+
+
+async def test_a_replay_omits_events_published_after_its_first_page(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 20)
+        first = await api.get("/topics/t/replay", limit=1)
+        await publish(api, 40)
+        assert len((await api.get("/topics/t/replay", cursor=first["next"]))["events"]) == 19
+
+
+@pytest.mark.soak
+async def test_the_largest_events_pass_between_nodes(autojump_clock):
+    async with cluster_api(autojump_clock) as (_, nodes):
+        await nodes.topic("big", 1)
+        api = Api(next(n for n in nodes.running if n.name != n.view.topics["big"].leaders[0]))
+        sizes = [MAX_PAYLOAD_BYTES - 100, MAX_PAYLOAD_BYTES]
+        for size in sizes:
+            payload = b64encode(b"\xff" * size).decode()
+            await api.post("/topics/big/events", payload_base64=payload, after=1)
+        for listing in ("events", "replay"):
+            assert [e["payload_bytes"] for e in await api.pages(f"/topics/big/{listing}")] == sizes
+        for size in sizes:
+            [event] = (await api.post("/topics/big/groups/g/pull", limit=9, wait=5))["events"]
+            assert event["payload_bytes"] == size

@@ -1,0 +1,62 @@
+"""The exposure rule, the Host and Origin checks, and the client that a worker is told about."""
+
+import httpx
+import pytest
+from starlette.responses import JSONResponse
+
+from chronosdb.node.configuration.config import Address, Config
+from chronosdb.node.frontends.http import forwarded
+from chronosdb.node.frontends.http.credentials import credentials_of
+from chronosdb.node.frontends.http.guard import Guard
+
+EXPOSED = {"http": Address("0.0.0.0", 8080), "insecure_i_know": True}
+
+
+async def show_certificate(scope, receive, send):
+    await JSONResponse(credentials_of(scope).certificate_name)(scope, receive, send)
+
+
+async def get(app, headers):
+    async with httpx.AsyncClient(transport=httpx.ASGITransport(app)) as client:
+        return await client.get("http://localhost:8080/", headers=headers)
+
+
+@pytest.mark.parametrize(
+    ("settings", "headers", "status"),
+    [
+        ({}, {}, 200),
+        ({"http_api": "off"}, {}, 404),
+        (EXPOSED, {}, 404),
+        (EXPOSED | {"admin_token_file": "/token"}, {}, 200),
+        (EXPOSED | {"http_api": "on"}, {"host": "192.0.2.1:80"}, 200),
+        (EXPOSED | {"http_api": "on"}, {"host": "other.example"}, 421),
+        ({}, {"host": "[::1]:9"}, 200),
+        ({}, {"host": "192.0.2.1"}, 421),
+        ({}, {"host": "localhost.other.example"}, 421),
+        ({}, {"host": "localhost:80@other.example"}, 421),
+        ({}, {"host": ""}, 421),
+        (
+            {"http_hosts": ("db.example",)},
+            {"host": "DB.example", "origin": "https://db.example"},
+            200,
+        ),
+        ({}, {"origin": "http://localhost:8080"}, 200),
+        ({}, {"origin": "http://localhost:3000"}, 403),
+        ({}, {"origin": "http://localhost:8080.other.example"}, 403),
+        ({}, {"origin": "null"}, 403),
+    ],
+)
+async def test_only_intended_requests_pass(settings, headers, status):
+    response = await get(Guard(show_certificate, Config(**settings), lambda _host: False), headers)
+    assert response.status_code == status
+    assert response.headers["content-security-policy"].startswith("default-src 'none'")
+    assert response.headers["x-content-type-options"] == "nosniff"
+
+
+@pytest.mark.parametrize(
+    ("signed", "known", "name"), [(b"a", b"a", "app"), (b"b", b"a", None), (b"", b"", None)]
+)
+async def test_a_forwarded_certificate_name_needs_the_secret(signed, known, name):
+    value = forwarded.describe_client({"headers": [], "state": {"certificate_name": "app"}}, signed)
+    app = forwarded.with_forwarded_client(show_certificate, lambda: known)
+    assert (await get(app, {forwarded.HEADER: value})).json() == name
