@@ -215,7 +215,7 @@ async def test_an_unknown_topic_cannot_be_consumed() -> None:
         {"credits": 0},
         {"credits": 1_000_001},
         {"mode": "both"},
-        {"start": "now"},
+        {"start": "soon"},
     ],
 )
 @both_backends
