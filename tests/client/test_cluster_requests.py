@@ -130,6 +130,7 @@ async def test_publish_resumes_as_soon_as_a_new_leader_is_elected() -> None:
     """The leader dies during a large publish; every event is still stored once."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(columns, "FRAME_EVENTS", 50)
+        patch.setattr(publisher, "SMALL_BATCH_BYTES", 0)
         patch.setattr(publisher, "IN_FLIGHT_BYTES", 10_000)
         async with (
             cluster_and_client(partitions=4) as (cluster, db),

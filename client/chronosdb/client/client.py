@@ -52,6 +52,7 @@ from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.publisher import partition_finder, partition_of, publish_events
+from chronosdb.client.publishing.shared_frames import SharedFrames
 from chronosdb.client.replay.options import check_follow, check_speed, replay_options
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.results import PublishResult, StoredEvent
@@ -92,6 +93,7 @@ class Client:
         self._topics = Topics(cluster)
         self._ids = IdGenerator(seams)
         self._batcher = AutoBatcher(cluster, tasks, self._ids)
+        self._shared = SharedFrames()
         self._isolation = IsolationLock()
         #: The buffers of the open subscriptions. `chronosdb.testing` waits for their renewals.
         self._inboxes: list[Inbox] = []
@@ -277,7 +279,14 @@ class Client:
         if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
             warn_if_implausible("schedule_ts", batch[0].schedule_ts, self._seams.now_ms)
         return await publish_events(
-            self._cluster, self._topics, topic, batch, self._ids, acks=acks_level, replace=replace
+            self._cluster,
+            self._topics,
+            topic,
+            batch,
+            self._ids,
+            shared=self._shared,
+            acks=acks_level,
+            replace=replace,
         )
 
     @asynccontextmanager

@@ -22,6 +22,7 @@ from chronosdb.client.network.leader_cache import LeaderCache, Partition
 from chronosdb.client.network.metadata_refresher import MetadataRefresher
 from chronosdb.client.network.pool import CONNECT_TIMEOUT_S, ConnectionPool
 from chronosdb.client.network.retry import Retry
+from chronosdb.client.runtime.errors import not_sent
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     ChronosError,
@@ -174,6 +175,7 @@ class Cluster:
         expected: type[R],
         budget: int,
         outcomes: list[R | ChronosError | None] | None = None,
+        share: Callable[[Connection, RequestFactory], ResponseFuture | None] = lambda *_: None,
     ) -> list[R]:
         """Pipeline requests to their partitions' leaders, and return the responses in order.
 
@@ -182,6 +184,8 @@ class Cluster:
 
         On failure, the list `outcomes` receives the response or error of each request begun so
         far, or None for one that was not sent.
+
+        `share` may take over the first attempt of a request, by returning its future.
 
         Raises:
             ChronosError: the first failure. Later requests may have succeeded.
@@ -193,7 +197,7 @@ class Cluster:
         def unless_abandoned(make_request: RequestFactory, request: int) -> m.Message:
             # Drop abandoned requests, which would otherwise pile up on a slow connection.
             if abandoned:
-                raise ConnectionLost("the request was not sent because its caller stopped waiting")
+                raise not_sent()
             return make_request(request)
 
         async def finish_oldest() -> int:
@@ -205,7 +209,10 @@ class Cluster:
             for partition, make_request, nbytes in requests:
                 while in_flight and size + nbytes > budget:
                     size -= await finish_oldest()
-                sent_request = await self._queue(partition, partial(unless_abandoned, make_request))
+                sent_request = None
+                if (to := await self._ready(partition)) is not None:
+                    guarded = partial(unless_abandoned, make_request)
+                    sent_request = to, share(to, make_request) or to.send_deferred(guarded)
                 in_flight.append((partition, make_request, sent_request, nbytes))
                 size += nbytes
             while in_flight:
@@ -221,13 +228,11 @@ class Cluster:
             abandoned = True
         return responses
 
-    async def _queue(self, partition: Partition, request: RequestFactory) -> SentRequest | None:
-        """Queue a request for a partition's leader; return None if there is no connection."""
+    async def _ready(self, partition: Partition) -> Connection | None:
+        """Return the connection for a request's first attempt, or None if there is none yet."""
         if self._nodes.clustered:
-            connection = self.open(partition) or await self._try_connection(partition)
-        else:
-            connection = self._nodes.some
-        return None if connection is None else (connection, connection.send_deferred(request))
+            return self.open(partition) or await self._try_connection(partition)
+        return self._nodes.some
 
     # ---- connections -------------------------------------------------------------------------
 
@@ -338,6 +343,8 @@ class Cluster:
 
         If the caller has already sent the request once, it passes that attempt as `first`.
         """
+        if first is not None and isinstance(response := first[1].response, expected):
+            return response
         attempts = iter((first,))
 
         async def attempt() -> R:

@@ -50,6 +50,11 @@ class ResponseFuture:
         """Whether the response has arrived."""
         return self._response is not None
 
+    @property
+    def response(self) -> Answer | None:
+        """The response, if it has arrived."""
+        return self._response
+
     async def wait(self, expected: type[R]) -> R:
         """Wait for the response and return it.
 

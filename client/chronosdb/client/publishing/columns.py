@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Any, Final, NamedTuple, TypeVar, cast
 
 from chronosdb.client.meta import encode_meta
 from chronosdb.client.publishing.ids import IdGenerator
-from chronosdb.wire import Event, encode_columns, partition_for
+from chronosdb.wire import Event, encode_columns
 from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.routing import group_by_partition
 
 T = TypeVar("T")
 
@@ -21,6 +21,16 @@ FRAME_EVENTS: Final = 4096
 #: Bytes of fixed columns per event (see `chronosdb.wire.batch`).
 _ROW_BYTES: Final = 20
 _EXPIRY_BYTES: Final = 8
+#: The encoded fields, each with its value for an event that does not use it.
+_DEFAULTS: Final = {
+    "ids": b"",
+    "dues": NOW,
+    "payloads": b"",
+    "keys": b"",
+    "metas": b"",
+    "flags": 0,
+    "expires": None,
+}
 
 
 class Columns(NamedTuple):
@@ -42,11 +52,15 @@ class Columns(NamedTuple):
         """Group the event indices by partition, preserving their order."""
         if partitions == 1:
             return {0: list(range(len(self.ids)))}
-        groups: defaultdict[int, list[int]] = defaultdict(list)
-        keys = self.keys or [b""] * len(self.ids)
-        for index, (key, message_id) in enumerate(zip(keys, self.ids, strict=True)):
-            groups[partition_for(key or None, message_id, partitions)].append(index)
-        return groups
+        names = [key or name for key, name in zip(self.keys, self.ids, strict=False)]
+        return group_by_partition(names or self.ids, partitions)
+
+    @property
+    def widest(self) -> int:
+        """An upper bound on the encoded size in bytes of any one event."""
+        columns = (self.payloads, self.keys, self.metas)
+        longest = sum(max(map(len, column), default=0) for column in columns)
+        return self._row_bytes + max(map(len, self.ids)) + longest
 
     def cut(self, indices: Sequence[int]) -> Iterator[Sequence[int]]:
         """Split a list of event indices into groups that each fit in one publish request."""
@@ -93,6 +107,18 @@ class Columns(NamedTuple):
     @property
     def _row_bytes(self) -> int:
         return _ROW_BYTES + _EXPIRY_BYTES if self.expires else _ROW_BYTES
+
+
+def encode_together(parts: Sequence[tuple[Columns, Sequence[int]]]) -> bytes:
+    """Encode the events at the given indices of several `Columns` as one batch."""
+    joined: dict[str, list[Any]] = {}
+    for name, default in _DEFAULTS.items():
+        columns = [getattr(one, name) for one, _ in parts]
+        values = joined[name] = []
+        if any(columns):
+            for column, (_, indices) in zip(columns, parts, strict=True):
+                values += picked(column, indices) or [default] * len(indices)
+    return encode_columns(**joined)
 
 
 def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:

@@ -19,7 +19,7 @@ from chronosdb.wire.errors import (
 #: The keys that `describe_failure` adds to an error's details. Each holds indices of events.
 OUTCOME_KEYS: Final = ("stored", "duplicates", "unknown")
 #: These errors guarantee that the request stored nothing.
-_REJECTIONS: Final = (AuthError, Conflict, InvalidArgument, NotFound, Overloaded)
+REJECTIONS: Final = (AuthError, Conflict, InvalidArgument, NotFound, Overloaded)
 
 
 def describe_failure(
@@ -38,7 +38,7 @@ def describe_failure(
         if isinstance(outcome, m.Published):
             stored += indices
             duplicates += (i for i, flag in zip(indices, outcome.duplicates, strict=False) if flag)
-        elif outcome is not None and not isinstance(outcome, _REJECTIONS):
+        elif outcome is not None and not isinstance(outcome, REJECTIONS):
             unknown += indices
     lists = map(sorted, (stored, duplicates, unknown))
     details = error.details | dict(zip(OUTCOME_KEYS, lists, strict=True))

@@ -7,20 +7,30 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Final, NamedTuple, TypeAlias
 
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.publishing.columns import Columns, columns_of, picked
+from chronosdb.client.publishing.columns import (
+    Columns,
+    columns_of,
+    picked,
+)
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.partial_failure import describe_failure
+from chronosdb.client.publishing.shared_frames import (
+    SMALL_BATCH_BYTES,
+    SharedFrames,
+    SmallBatch,
+    check_count,
+)
 from chronosdb.client.results import PublishResult
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, InvalidArgument, ProtocolError
+from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.messages.events import states_of
 
 #: The limit on encoded bytes in flight per `publish_many` call.
@@ -34,6 +44,8 @@ class _Piece(NamedTuple):
 
     partition: int
     indices: Sequence[int]
+    #: Set if these events may share a request with those of other calls.
+    small: SmallBatch | None = None
 
 
 async def publish_events(
@@ -43,6 +55,7 @@ async def publish_events(
     events: Sequence[Event],
     new_ids: IdGenerator,
     *,
+    shared: SharedFrames,
     acks: int | None,
     replace: bool = False,
 ) -> list[PublishResult]:
@@ -63,7 +76,7 @@ async def publish_events(
             raise InvalidArgument("replace=True needs the message_id of every event to replace")
         tokens = defaultdict(new_ids.token)
     return await topics.routed(
-        topic, partial(_publish, cluster, topic, columns, acks, tokens=tokens)
+        topic, partial(_publish, cluster, topic, columns, acks, shared=shared, tokens=tokens)
     )
 
 
@@ -74,24 +87,33 @@ async def _publish(
     acks: int | None,
     partitions: int,
     *,
+    shared: SharedFrames,
     tokens: _Tokens | None,
 ) -> list[PublishResult]:
-    pieces = [
-        _Piece(partition, indices)
-        for partition, group in columns.by_partition(partitions).items()
-        for indices in columns.cut(group)
-    ]
+    pieces: list[_Piece] = []
+    widest = columns.widest
+    for number, group in columns.by_partition(partitions).items():
+        nbytes = widest * len(group)
+        if tokens is None and nbytes <= SMALL_BATCH_BYTES:
+            small = SmallBatch(Partition(topic, number), partitions, acks, columns, group, nbytes)
+            pieces.append(_Piece(number, group, small))
+        else:
+            pieces += (_Piece(number, indices) for indices in columns.cut(group))
     requests = _requests(topic, partitions, columns, pieces, acks, tokens=tokens)
     # A retry can overtake a pipelined request, and the last replacement of an id must win.
     one_by_one = tokens is not None and len(set(columns.ids)) < len(columns.ids)
     outcomes: list[m.Published | ChronosError | None] = []
     try:
         responses = await cluster.call_all(
-            requests, m.Published, 0 if one_by_one else IN_FLIGHT_BYTES, outcomes
+            requests, m.Published, 0 if one_by_one else IN_FLIGHT_BYTES, outcomes, shared.share
         )
     except ChronosError as error:
         begun = zip((piece.indices for piece in pieces), outcomes, strict=False)
         raise describe_failure(error, len(columns.ids), begun) from None
+    finally:
+        for piece in pieces:
+            if piece.small is not None:
+                piece.small.abandoned = True
     return _in_order(columns, pieces, responses)
 
 
@@ -125,6 +147,9 @@ def _requests(
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """Yield publish requests, encoding each only when it can be sent."""
     for piece in pieces:
+        if piece.small is not None:
+            yield piece.small.partition, piece.small, piece.small.nbytes
+            continue
         partition = Partition(topic, piece.partition)
         batch = memoryview(columns.encode(piece.indices))
         token = b"" if tokens is None else tokens[partitions, piece.indices[0]]
@@ -158,12 +183,11 @@ def _in_order(
     ]
     if len(found) == 1:
         return found[0]
-    by_index = {
-        index: result
-        for piece, some in zip(pieces, found, strict=True)
-        for index, result in zip(piece.indices, some, strict=True)
-    }
-    return [by_index[index] for index in range(len(columns.ids))]
+    ordered = found[0][:1] * len(columns.ids)
+    indices = chain.from_iterable(piece.indices for piece in pieces)
+    for index, result in zip(indices, chain.from_iterable(found), strict=True):
+        ordered[index] = result
+    return ordered
 
 
 def results(names: Sequence[str], partition: int, response: m.Published) -> list[PublishResult]:
@@ -172,10 +196,7 @@ def results(names: Sequence[str], partition: int, response: m.Published) -> list
     offsets: Sequence[int] = range(response.first_offset, response.first_offset + count)
     duplicates: Sequence[bool] = [False] * count
     if response.offsets or response.duplicates:
-        if len(response.offsets) != 8 * count or len(response.duplicates) != count:
-            raise ProtocolError(
-                f"invalid response: the result for {count} events does not have {count} entries"
-            )
+        check_count(response, count)
         offsets = array("q", response.offsets)
         duplicates = [flag != 0 for flag in response.duplicates]
     return list(

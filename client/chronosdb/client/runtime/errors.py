@@ -56,6 +56,11 @@ def to_error(failed: Failed) -> ChronosError:
     )
 
 
+def not_sent() -> ConnectionLost:
+    """Return the error for a queued request that is dropped because no caller waits for it."""
+    return ConnectionLost("the request was not sent because its caller stopped waiting")
+
+
 def client_closed(what: str = "client") -> ConnectionLost:
     """Build the non-retryable error for using a closed client or publisher."""
     return _permanent_loss(f"the {what} is closed: use it inside its `with` or `async with` block")
