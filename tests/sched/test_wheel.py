@@ -307,3 +307,17 @@ def test_peek_returns_the_earliest_timers_of_a_range_and_keeps_them(limit):
     assert sorted(found_ms.tolist())[:limit] == inside[:limit]
     assert (due_ms[keys] == found_ms).all()
     assert len(wheel) == 5000
+
+
+def test_buffered_distant_timers_are_seen_by_every_operation():
+    timers = [(100_000 + n, n) for n in range(200)]
+    wheels = [Wheel(0) for _ in range(4)]
+    for wheel in wheels:
+        insert(wheel, timers[:100])
+        insert(wheel, timers[100:])
+        assert expire(wheel, 99_999) == []
+        assert (len(wheel), wheel.next_wakeup_ms()) == (200, 100_000)
+    assert expire(wheels[0], 100_000) == timers[:1]
+    assert wheels[1].count_due([100_000, 100_150]) == [150]
+    assert sorted(wheels[2].peek(0, 100_002, 10)[1].tolist()) == [0, 1]
+    assert wheels[3].cut(50) == 100_000 + len(wheels[3])

@@ -21,6 +21,9 @@ Three properties follow:
 
 The cost of advancing thus depends on the due timers and occupied slots, not on the elapsed time.
 
+Placing a batch costs a step for each slot that it touches. Batches that are due more than a minute
+ahead are therefore collected in a buffer first, and placed together.
+
 The wheel's time never goes back, and lags `now_ms` only while a `limit` leaves due timers inside.
 Timers at or before it wait in the ready queue until the caller's `now_ms` reaches them, so no timer
 fires early after the clock steps back.
@@ -29,6 +32,7 @@ fires early after the clock steps back.
 from __future__ import annotations
 
 import struct
+from array import array
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -50,6 +54,10 @@ TAIL_MAX: Final = 1 << 14
 _TIMER: Final = struct.Struct("=qq")
 # Up to here a loop in Python is faster than numpy's fixed cost per call.
 _FEW: Final = 64
+_DISTANT_MS: Final = 1 << 16
+# The smallest batch that is worth buffering, and the size at which the buffer is placed.
+_BUFFER_MIN: Final = 8
+_BUFFER_MAX: Final = 4096
 
 
 class Wheel:
@@ -58,7 +66,17 @@ class Wheel:
     Single timers cannot be removed: the caller ignores expired timers that are no longer pending.
     """
 
-    __slots__ = ("_bits", "_floors", "_held", "_levels", "_ready", "_slots", "_time_ms")
+    __slots__ = (
+        "_bits",
+        "_buffer",
+        "_buffer_ms",
+        "_floors",
+        "_held",
+        "_levels",
+        "_ready",
+        "_slots",
+        "_time_ms",
+    )
 
     def __init__(self, now_ms: int, *, slots: int = SLOTS, tail_max: int = TAIL_MAX) -> None:
         """Create an empty timing wheel whose time is `now_ms`, with `slots` slots per level.
@@ -75,9 +93,13 @@ class Wheel:
         # Invariant: the number of timers at all levels together.
         self._held = 0
         self._ready = ReadyQueue()
+        # The due times and keys of timers that are not placed yet.
+        self._buffer = array("q"), array("q")
+        # Their earliest due time. Invariant: after `_time_ms`.
+        self._buffer_ms: int | None = None
 
     def __len__(self) -> int:
-        return self._held + len(self._ready)
+        return self._held + len(self._ready) + len(self._buffer[0])
 
     @property
     def time_ms(self) -> int:
@@ -87,13 +109,21 @@ class Wheel:
     @property
     def nbytes(self) -> int:
         """Memory held by timers, in bytes."""
-        return self._ready.nbytes + sum(level.nbytes for level in self._levels)
+        buffered = TIMER_BYTES * len(self._buffer[0])
+        return buffered + self._ready.nbytes + sum(level.nbytes for level in self._levels)
 
     def insert(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         """Add timers in any order. Overdue ones are returned by the next `expire`."""
         assert due_ms.dtype == keys.dtype == np.int64
         assert due_ms.shape == keys.shape == (len(due_ms),)
-        if len(due_ms) > _FEW:
+        first_ms = int(due_ms.min()) if _BUFFER_MIN <= len(due_ms) < _BUFFER_MAX else 0
+        if first_ms >= self._time_ms + _DISTANT_MS:
+            self._buffer[0].frombytes(due_ms.tobytes())
+            self._buffer[1].frombytes(keys.tobytes())
+            self._buffer_ms = min(first_ms, self._buffer_ms or first_ms)
+            if len(self._buffer[0]) >= _BUFFER_MAX:
+                self._flush()
+        elif len(due_ms) > _FEW:
             self._insert_many(due_ms, keys)
         else:
             self._insert_few(due_ms, keys)
@@ -107,6 +137,7 @@ class Wheel:
         """
         assert 0 <= now_ms <= TIME_MAX_MS
         assert limit > 0
+        self._flush(now_ms)
         # Ready timers precede all others: if they are not due at `now_ms`, no timer is.
         self._turn(now_ms, limit - len(self._ready))
         return self._ready.pop(now_ms, limit)
@@ -119,6 +150,8 @@ class Wheel:
         """
         slot = self._first_slot()
         ready_ms = self._ready.next_due_ms()
+        if ready_ms is None:
+            ready_ms = self._buffer_ms
         if slot is None:
             return ready_ms
         return slot[2] if ready_ms is None else min(slot[2], ready_ms)
@@ -132,6 +165,7 @@ class Wheel:
         Returns:
             The cutoff time: exactly the timers due before it remain.
         """
+        self._flush()
         rank = max(0, keep - len(self._ready))
         first_ms = self._due_at(0)
         if first_ms is None:
@@ -145,6 +179,7 @@ class Wheel:
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
         """Return a histogram of the due times of future timers; `edges_ms` bounds the buckets."""
         assert list(edges_ms) == sorted(edges_ms)
+        self._flush()
         counts = [0] * (len(edges_ms) + 1)
         for level in self._levels:
             level.count_into(counts, edges_ms, self._ring_start_ms(level))
@@ -156,12 +191,20 @@ class Wheel:
         `limit` is approximate: at least that many of the earliest matches are returned, if they
         exist.
         """
+        self._flush(stop_ms)
         found: list[bytes] = []
         span_ms = range(start_ms, stop_ms)
         for level in self._levels:
             if level:
                 limit -= level.peek_into(found, span_ms, self._ring_start_ms(level), limit)
         return unpacked(b"".join(found))
+
+    def _flush(self, until_ms: int = TIME_MAX_MS) -> None:
+        """Place the buffered timers, if any of them is due by `until_ms`."""
+        if self._buffer_ms is not None and self._buffer_ms <= until_ms:
+            due_ms, keys = self._buffer
+            self._buffer, self._buffer_ms = (array("q"), array("q")), None
+            self._place(np.frombuffer(due_ms, np.int64), np.frombuffer(keys, np.int64))
 
     def _insert_few(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         late = []

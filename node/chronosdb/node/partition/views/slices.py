@@ -235,13 +235,18 @@ def _rows(parts: list[Due], lsn: int, since_ms: int) -> Iterator[tuple[bytes, by
     """Encode the timers due from `since_ms` on as one key-value pair per time slice."""
     due = joined(parts)
     due = due.where(due.due_ms >= since_ms)
+    if not due.size:
+        return
     slices = np.maximum(due.due_ms, 0) >> _SLICE_BITS
-    order = np.argsort(slices, kind="stable")
+    # Narrow integers are sorted by radix, which is several times faster.
+    distances = slices - slices.min()
+    order = distances.astype(np.min_scalar_type(distances.max())).argsort(kind="stable")
     due, slices = due.where(order), slices[order]
-    ends = np.flatnonzero(np.diff(slices, append=NEVER_MS)) + 1
-    for start, stop in pairwise([0, *ends.tolist()]):
-        part = Due(due.due_ms[start:stop], due.offsets[start:stop])
-        yield _row_key(int(slices[start]), lsn), timer_row.packed(part)
+    edges = np.flatnonzero(np.diff(slices, prepend=-1, append=NEVER_MS))
+    for number, row in zip(
+        slices[edges[:-1]].tolist(), timer_row.packed_each(due, edges), strict=True
+    ):
+        yield _row_key(number, lsn), row
 
 
 def _between(due: Due, start_ms: int, stop_ms: int) -> Due:

@@ -8,6 +8,8 @@ minimum, in the narrowest integer type that fits. A timer then typically takes 6
 from __future__ import annotations
 
 import struct
+from collections.abc import Iterator
+from itertools import pairwise
 from typing import Final
 
 import numpy as np
@@ -23,10 +25,18 @@ _WIDTHS: Final = ((1, 1 << 8), (2, 1 << 16), (4, 1 << 32), (8, 1 << 64))
 
 def packed(due: Due) -> bytes:
     """Encode one or more timers as one value for the key-value store, keeping their order."""
-    first_ms, times = _differences(due.due_ms)
-    lowest, offsets = _differences(due.offsets)
-    head = _HEAD.pack(due.size, first_ms, lowest, times.itemsize, offsets.itemsize)
-    return head + times.tobytes() + offsets.tobytes()
+    return next(packed_each(due, np.array([0, due.size])))
+
+
+def packed_each(due: Due, edges: Int64s) -> Iterator[bytes]:
+    """Encode the timers between each two consecutive indices of `edges` as one value."""
+    firsts_ms, times = _differences(due.due_ms, edges)
+    lowests, offsets = _differences(due.offsets, edges)
+    for (start, stop), first_ms, lowest in zip(
+        pairwise(edges.tolist()), firsts_ms, lowests, strict=True
+    ):
+        head = _HEAD.pack(stop - start, first_ms, lowest, times.itemsize, offsets.itemsize)
+        yield head + times[start:stop].tobytes() + offsets[start:stop].tobytes()
 
 
 def unpacked(row: bytes) -> Due:
@@ -43,10 +53,10 @@ def count(row: bytes) -> int:
     return size
 
 
-def _differences(column: Int64s) -> tuple[int, NDArray[np.unsignedinteger]]:
-    """Return a column's minimum and each value's distance from it, modulo 2**64."""
-    lowest = column.min()
-    differences = (column - lowest).view(np.uint64)
+def _differences(column: Int64s, edges: Int64s) -> tuple[list[int], NDArray[np.unsignedinteger]]:
+    """Return the minimum of each part of a column, and each value's distance from it mod 2**64."""
+    lowest = np.minimum.reduceat(column, edges[:-1])
+    differences = (column - lowest.repeat(edges[1:] - edges[:-1])).view(np.uint64)
     highest = int(differences.max())
     width = next(width for width, end in _WIDTHS if highest < end)
-    return int(lowest), differences.astype(f"<u{width}")
+    return lowest.tolist(), differences.astype(f"<u{width}")
