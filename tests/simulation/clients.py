@@ -265,7 +265,7 @@ class Clerk(Actor):
             (2, lambda: db.pending(topic, end=soon_ms)),
             (1, lambda: db.cancel_where(topic, start=soon_ms, end=soon_ms + 20)),
             (3, lambda: db.group(topic, group)),
-            (2, lambda: self._replay(db)),
+            (10 if self.world.is_cluster else 2, lambda: self._replay(db)),
             (1, lambda: db.redrive(topic)),
             (0.5, lambda: db.reset_group(topic, group, to=self._place(), force=True)),
         ]

@@ -69,9 +69,9 @@ async def test_a_full_disk_does_not_delay_the_sync(clock, monkeypatch):
         raise DiskFull("even the reserve is used up")
 
     async with topic_broker(clock, fsync="periodic", fsync_interval_ms=1000) as (node, client):
-        await client.publish(event("a", START_MS + HOUR_MS))
+        await client.publish(event("a", START_MS + HOUR_MS), event("fires", START_MS + 500))
         with monkeypatch.context() as full:
-            full.setattr(Log, "reserve", no_space)
+            full.setattr(Log, "append", no_space)
             await node.wait(1200)
             await cut_power(node)
         await node.start()
