@@ -1,0 +1,234 @@
+"""The dashboard in headless Chromium, against node processes that require a login."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack
+from types import SimpleNamespace
+
+import pytest
+
+from bench.lab import free_ports
+from bench.node_process import NodeProcess
+from chronosdb.client import Event, sync
+from tests.process.harness import now_ms
+from tests.support.secured import ADMIN_TOKEN
+from tests.support.soak import soak
+
+CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+HOUR_MS = 3_600_000
+MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>\"'&amp;%2F?#"
+
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(not CHROMIUM, reason="Chromium is not installed: apt-get install chromium"),
+]
+
+
+@pytest.fixture(scope="module")
+def browser():
+    from playwright.sync_api import sync_playwright  # noqa: PLC0415 - slow to import
+
+    with sync_playwright() as playwright:
+        flags = ["--disable-gpu", "--disable-quic", "--disable-sync"]
+        yield playwright.chromium.launch(executable_path=CHROMIUM, args=flags)
+
+
+@pytest.fixture(scope="module")
+def site(request, tmp_path_factory):
+    """Run a standalone node, or the deployment that the test's parameter names."""
+    token = tmp_path_factory.mktemp("dashboard") / "token"
+    token.touch(0o600)
+    token.write_text(ADMIN_TOKEN)
+    http, *peers = (f"127.0.0.1:{port}" for port in free_ports(4))
+    members = ",".join(f"n{n}={peer}" for n, peer in enumerate(peers))
+    options = {
+        "standalone": [[]],
+        "workers": [["--workers", "2"]],
+        "cluster": [
+            ["--node-id", f"n{n}", "--peer-listen", peer, "--initial-cluster", members]
+            for n, peer in enumerate(peers)
+        ],
+    }[getattr(request, "param", "standalone")]
+    options[0] += ["--http", http]
+    with ExitStack() as stack, ThreadPoolExecutor() as starters:
+
+        def start(own):
+            home = tmp_path_factory.mktemp("node")
+            return stack.enter_context(NodeProcess(home, [*own, "--admin-token-file", str(token)]))
+
+        first, *_ = starters.map(start, options)
+        with sync.connect(first.address, token=ADMIN_TOKEN) as db:
+            yield SimpleNamespace(url=f"http://{http}/", db=db)
+
+
+@pytest.fixture
+def page(browser, site):
+    """Open a tab, and fail on a script error, a policy violation or an outside request."""
+    faults = []
+
+    def on_console(line):
+        if line.type == "error" and not line.text.startswith("Failed to load resource"):
+            faults.append(line.text)
+
+    with browser.new_context(base_url=site.url, timezone_id="Asia/Kolkata") as context:
+        page = context.new_page()
+        page.on("pageerror", lambda error: faults.append(error.message))
+        page.on("console", on_console)
+        page.on("request", lambda sent: sent.url.startswith(site.url) or faults.append(sent.url))
+        yield page
+    assert faults == []
+
+
+def log_in(page, view, token=ADMIN_TOKEN):
+    page.goto(f"#/{view}")
+    page.get_by_label("Token").fill(token)
+    page.keyboard.press("Enter")
+
+
+def see(page, text):
+    page.get_by_text(text).locator("visible=true").first.wait_for()
+
+
+def act(page, button, question, outcome, **fields):
+    """Press an action's button, check the question, and confirm."""
+    page.get_by_role("button", name=button, exact=True).first.click()
+    see(page, question)
+    for name, value in fields.items():
+        page.fill(f"dialog [name={name}]", value)
+    page.get_by_role("button", name="Yes, ").click()
+    see(page, outcome)
+
+
+def fail_events(db, topic, reasons):
+    """Dead-letter one event for each reason, and wait until the letters are stored."""
+    for number in range(len(reasons)):
+        db.publish(topic, MARKUP, message_id=f"failed-{number}")
+    with db.consume(topic, group="g") as events:
+        for reason, event in zip(reasons, events, strict=False):
+            event.dead_letter(reason)
+        deadline_ms = now_ms() + 30_000
+        while db.groups(topic)[0].lag:
+            assert now_ms() < deadline_ms
+            time.sleep(0.05)
+
+
+def test_log_in_then_find_reschedule_and_cancel_an_event(page, site):
+    site.db.create_topic("orders", partitions=3)
+    site.db.publish("orders", "hi", message_id="a/1", key="ann", after=600)
+    log_in(page, "timeline?topic=orders", "wrong")
+    page.locator(".login [role=alert]").wait_for()
+    log_in(page, "timeline?topic=orders")
+    see(page, "1 pending event in orders")
+    page.keyboard.type("/a/1\n")
+    page.get_by_role("link", name="a/1").click()
+    due_ms = (now_ms() // HOUR_MS + 48) * HOUR_MS
+    local = page.evaluate("ms => new Date(ms + 5.5 * 3600e3).toJSON().slice(0, 16)", due_ms)
+    act(page, "Reschedule", "Reschedule 1 event?", "Rescheduled 1 event", at=local)
+    assert [event.schedule_ts for event in site.db.pending("orders")] == [due_ms]
+    act(page, "Cancel event", "Cancel 1 event?", "Cancelled 1 event")
+    assert site.db.get("orders", "a/1", key="ann").state == "cancelled"
+    page.get_by_role("button", name="Log out admin").click()
+    see(page, "Log in")
+    assert ADMIN_TOKEN not in page.evaluate("JSON.stringify([sessionStorage, localStorage])")
+
+
+def test_retry_the_dead_letters_of_one_reason(page, site):
+    site.db.create_topic("mail")
+    fail_events(site.db, "mail", ["timeout", "bounced", "timeout"])
+    log_in(page, "dead-letters?topic=mail")
+    act(page, "Retry", "Retry 2 dead letters?", "Retried 2 dead letters")
+    with site.db.consume("mail", group="g") as events:
+        retried = [event.message_id for _, event in zip(range(2), events, strict=False)]
+    assert retried == ["failed-0", "failed-2"]
+    act(page, "Purge all", "Purge 1 dead letter?", "No dead letters")
+
+
+def test_markup_stays_text(page, site):
+    site.db.create_topic("markup")
+    fail_events(site.db, "markup", [MARKUP])
+    meta = {MARKUP: MARKUP}
+    site.db.publish("markup", MARKUP, message_id=MARKUP, key=MARKUP, meta=meta, after=600)
+
+    def copies(landmark):
+        see(page, landmark)
+        assert page.locator("main img, dialog img, body script").count() == 0
+        return page.text_content("body").count(MARKUP)
+
+    log_in(page, "events?topic=markup")
+    assert copies("Cancel all") == 3  # id, key and payload
+    page.get_by_role("link", name=MARKUP).click()
+    page.get_by_role("button", name="Fire now").click()
+    assert copies("Fire 1 event?") == 6  # also the header's name and value, and the dialog
+    page.goto("#/dead-letters?topic=markup")
+    assert copies("By reason") == 3
+
+
+@pytest.mark.soak
+def test_search_by_key_and_reschedule_all_matches(page, site):
+    site.db.create_topic("keys")
+    due_ms = now_ms() + HOUR_MS
+    events = [Event(payload=b"\xff\x00", key=f"k{n % 2}", schedule_ts=due_ms) for n in range(120)]
+    site.db.publish_many("keys", events)
+    log_in(page, "events?topic=keys&q=k1")
+    page.get_by_text("Search by key instead").click()
+    page.get_by_text("Next page").click()
+    see(page, "First page")
+    assert page.get_by_text("ff 00").count() == 10
+    act(page, "Reschedule all", "Reschedule 60 events?", "Rescheduled 60 events", after="2d")
+    assert site.db.count_pending("keys", start=due_ms + HOUR_MS, key="k1") == 60
+
+
+@pytest.mark.soak
+def test_pause_a_schedule(page, site):
+    site.db.create_topic("reports")
+    site.db.schedules.put("nightly", "reports", "", cron="0 3 * * *")
+    log_in(page, "schedules")
+    see(page, ", 08:30")
+    act(page, "Pause", "Pause 1 schedule?", "Paused 1 schedule")
+    assert site.db.schedules.get("nightly").paused
+
+
+@pytest.mark.soak
+def test_empty_denied_offline_and_revoked_states(page, site):
+    log_in(page, "timeline", site.db.auth.create_user("ann", ["describe:few"]).token)
+    see(page, "No topics yet")
+    site.db.create_topic("few")
+    see(page, "Nothing is due")
+    page.context.set_offline(True)
+    see(page, "The data below is out of date")
+    page.context.set_offline(False)
+    page.locator("#offline").wait_for(state="hidden")
+    for view, text in {
+        "events?topic=few": "This needs the grant read:few",
+        "groups": "No consumer groups",
+        "group?topic=few&name=g": "Not found",
+        "dead-letters": "No dead letters",
+        "schedules": "No schedules",
+        "event?topic=few&id=..": "Use the chronos command",
+        "constructor": "There is no such page",
+        "timeline": "Nothing is due",
+    }.items():
+        page.goto(f"#/{view}")
+        see(page, text)
+    site.db.auth.delete_user("ann")
+    page.get_by_label("Token").wait_for()
+
+
+@pytest.mark.parametrize("site", [soak("cluster"), soak("workers")], indirect=True)
+def test_a_bar_leads_by_keyboard_to_its_events_on_all_nodes(page, site):
+    site.db.create_topic("wide", partitions=6)
+    for count, minutes in ((5, 10), (30, 20)):
+        event = Event(payload=b"", schedule_ts=now_ms() + minutes * 60_000)
+        site.db.publish_many("wide", [event] * count)
+    log_in(page, "timeline")
+    page.get_by_role("link", name=re.compile(r": 5 events")).press("ArrowRight")
+    page.keyboard.press("Enter")
+    act(page, "Fire all now", "Fire 30 events?", "Fired 30 events")
+    page.keyboard.press("1")
+    see(page, re.compile(r"^5 pending events"))
+    page.keyboard.press("6")
+    see(page, ": in sync")
