@@ -28,6 +28,7 @@ SLOW_RATE_MAX: Final = 1000
 SLOWER: Final = 10
 
 CALLERS: Final = 8
+PARTITIONS: Final = 96
 SINGLE_CALLERS: Final = 64
 SINGLE_RATE: Final = 5000
 SINGLE_S: Final = 20.0
@@ -51,6 +52,20 @@ def publish(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
             max(batch * CALLERS, int(scale * BEYOND_CACHE * math.sqrt(batch / max(BATCHES)))),
         )
         for batch in BATCHES
+    ]
+
+
+def sustained(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
+    """Build a publish long enough for checkpoints and indexing, to one partition and to many."""
+    events = max(1000 * CALLERS, int(scale * 2 * BEYOND_CACHE))
+    title = (
+        f"sustained publish: {events:,} events in batches of 1,000, {CALLERS} in flight,"
+        " random ids, due in 1 to 2 h"
+    )
+    piece = _piece("sustained", title, partial(_publish, 1000), contestants, events)
+    measure = partial(_publish, 1000, Ours(), events, partitions=PARTITIONS)
+    return [
+        replace(piece, cases=[*piece.cases, Case(f"{Ours.name}, {PARTITIONS} partitions", measure)])
     ]
 
 
@@ -140,8 +155,10 @@ def _piece(
     return Piece(name, title, cases, columns=columns, baseline=Ours.name, strict=False)
 
 
-def _publish(batch: int, contestant: Contestant, events: int, lab: Lab) -> Figures:
-    load = replace(pending("bench", events), batch=batch, callers=CALLERS)
+def _publish(
+    batch: int, contestant: Contestant, events: int, lab: Lab, partitions: int = 1
+) -> Figures:
+    load = replace(pending("bench", events), batch=batch, callers=CALLERS, partitions=partitions)
     with contestant.serving(lab, durable=True) as server:
         spent = server.publish(load)
     return {"events/s": events / spent.wall_s, "client CPU µs/event": spent.cpu_s / events * 1e6}
@@ -232,6 +249,7 @@ def _pending(contestant: Contestant, events: int, lab: Lab) -> Figures:
 
 WORKS: Final[Mapping[str, Callable[[Sequence[Contestant], float], list[Piece]]]] = {
     "publish": publish,
+    "sustained": sustained,
     "latency": latency,
     "lateness": lateness,
     "burst": burst,

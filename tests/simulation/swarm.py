@@ -157,6 +157,7 @@ def _long(seed: int, nodes: int) -> Swarm:
     # Separate generators let options be added without changing a seed's other choices.
     more = Random(f"{seed} more")
     # Keep a few timers in memory, a few seconds' worth, or all of them.
+    settings["dedup_cache_bytes"] = Random(f"{seed} filters").choice((0, 1024, 64 << 20))
     settings["memory_budget_bytes"] = Random(f"{seed} wheel").choice((64, 512, 4096, 64 << 20))
     timing = Random(f"{seed} tick")
     settings["tick_ms"] = timing.choice((1, 1, 7, 100))

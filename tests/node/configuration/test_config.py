@@ -65,6 +65,7 @@ OTHER = {
     "record_cache": "0",
     "tick": "10ms",
     "wheel_size": "64",
+    "dedup_cache": "0",
     "memory_budget": "1GiB",
     "views_write_buffer": "64KiB",
     "max_connections": "10",

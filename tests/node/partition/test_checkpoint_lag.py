@@ -3,8 +3,10 @@
 import pytest
 import trio
 
+from chronosdb.node.partition.views import dedup_memory
 from chronosdb.node.partition.writing import checkpointer
 from chronosdb.wire.errors import Overloaded
+from tests.node.partition.support import saved_ids
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 
@@ -63,3 +65,15 @@ async def test_nothing_is_refused_while_checkpoints_keep_up(clock):
         for prefix in "abc":
             await reach_limit(client, prefix=prefix)
         assert (await client.publish(event("last"))).first_offset == 12
+
+
+async def test_a_checkpoint_begins_early_when_the_node_has_too_many_unsaved_ids(clock, monkeypatch):
+    monkeypatch.setattr(dedup_memory, "_UNSAVED_MIN", 1)
+    monkeypatch.setattr(dedup_memory, "_UNSAVED_MAX", 4)
+    async with topic_broker(clock) as (node, client):
+        await client.create_topic("other")
+        await client.publish(*map(event, "xy"), topic="other")
+        for name in "abcd":
+            await client.publish(event(name))
+            await node.wait(1)
+        assert saved_ids(node, *"abcd") == [*"abc"]

@@ -9,7 +9,7 @@ import pytest
 
 from chronosdb.node.partition.views import dedup, id_catalog, id_table
 from chronosdb.node.partition.views.dedup import DedupIndex
-from chronosdb.node.partition.views.filter_memory import FilterMemory
+from chronosdb.node.partition.views.dedup_memory import DedupMemory
 from chronosdb.sched import PendingSet
 from chronosdb.wal import MemoryKV, ViewsCorrupt
 
@@ -125,7 +125,7 @@ def test_a_missing_block_is_an_error_instead_of_a_new_id():
 
 
 def test_a_partition_borrows_filter_memory_until_another_needs_its_share():
-    memory = FilterMemory(100)
+    memory = DedupMemory(100)
     assert memory.reserve(b"a", [10, 30, 50, 70]) == 3
     assert memory.reserve(b"b", [20, 30, 40]) == 2
     assert memory.reserve(b"a", [10, 30, 50]) == 2

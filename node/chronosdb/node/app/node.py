@@ -418,6 +418,7 @@ def _partition_defaults(config: Config) -> PartitionDefaults:
         retention=RetentionLimits(config.retention_ms, config.retention_bytes),
         cache_bytes=config.record_cache_bytes,
         timer_bytes=config.memory_budget_bytes,
+        filter_bytes=config.dedup_cache_bytes,
         wheel_size=config.wheel_size,
         replication=config.replication,
     )

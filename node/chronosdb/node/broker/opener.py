@@ -13,6 +13,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.removal import remove_orphans, remove_partition
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
+from chronosdb.node.partition.views.dedup_memory import DedupMemory
 from chronosdb.node.partition.views.state import saved_meta
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -33,6 +34,7 @@ class PartitionDefaults:
     retention: RetentionLimits
     cache_bytes: int
     timer_bytes: int
+    filter_bytes: int
     wheel_size: int
     #: Default replication factor; 0 derives it from the cluster size.
     replication: int = 0
@@ -48,7 +50,9 @@ class PartitionOpener:
         self._data_dir = data_dir
         self._views = views
         self._reads = ReadResources(defaults.cache_bytes)
-        self._timer_memory = TimerMemory(defaults.timer_bytes, wheel_size=defaults.wheel_size)
+        self._timer_memory = TimerMemory(
+            defaults.timer_bytes, DedupMemory(defaults.filter_bytes), wheel_size=defaults.wheel_size
+        )
         self.node_counters = NodeCounters()
         self.defaults = defaults
         #: Called with deliveries that exhausted their attempts. Set before opening a partition.
@@ -114,7 +118,7 @@ class PartitionOpener:
             remove_partition, self._env.disk, self._data_dir, self._views, identity
         )
         self._timer_memory.leave(identity.directory)
-        self._timer_memory.filters.release(identity.log_id)
+        self._timer_memory.dedup.release(identity.log_id)
         self.node_counters.leave(identity)
 
     def remove_orphans(self, cluster: ClusterView, node_id: str | None = None) -> None:

@@ -292,6 +292,13 @@ class Config:
         low="16",
         high="4096",
     )
+    dedup_cache_bytes: int = setting(
+        "256MiB",
+        SIZE,
+        "Memory limit for dedup filters (2 bytes per id). Beyond it, new ids cost disk reads.",
+        key="dedup_cache",
+        high="1TiB",
+    )
     memory_budget_bytes: int = setting(
         "64MiB",
         SIZE,

@@ -134,7 +134,8 @@ class PartitionState:
         self._store = store
         memory = memory or TimerMemory()
         self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory)
-        reserve = partial(memory.filters.reserve, log_id)
+        self._dedup_memory = memory.dedup
+        reserve = partial(memory.dedup.reserve, log_id)
         self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve)
         self.receipts = Receipts(store.namespaced(_RECEIPTS))
         self.outbox = Outbox()
@@ -321,6 +322,10 @@ class PartitionState:
         """The LSN up to which expired message ids have been deleted or are being deleted."""
         return self._dedup_expiry.reached.lsn
 
+    def has_excess_ids(self) -> bool:
+        """Tell whether a checkpoint must free unsaved ids to keep the node within its budget."""
+        return self._dedup_memory.must_save(self._log_id, self.dedup.unsaved)
+
     def observe_time(self, now_ms: int, monotonic_ms: int) -> None:
         """Pass the current clocks to the tracker of record age, which the dedup window uses."""
         offset = self._applied_offset
@@ -397,6 +402,7 @@ class PartitionState:
     def end_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Mark a checkpoint as saved, and free the in-memory copies of the data that it wrote."""
         self.dedup.end_checkpoint()
+        self._dedup_memory.must_save(self._log_id, self.dedup.unsaved)
         self.receipts.end_checkpoint()
         self.timers.end_checkpoint()
         self.timers.counts.end_checkpoint()

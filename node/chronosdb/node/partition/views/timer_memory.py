@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from chronosdb.node.partition.views.filter_memory import FilterMemory
+from chronosdb.node.partition.views.dedup_memory import DedupMemory
 from chronosdb.sched.level import SLOTS, TIMER_BYTES
 
 #: A smaller wheel would be refilled constantly.
@@ -17,14 +17,14 @@ class TimerMemory:
     def __init__(
         self,
         nbytes: int = 64 * 1024 * 1024,
-        filters: FilterMemory | None = None,
+        dedup: DedupMemory | None = None,
         *,
         wheel_size: int = SLOTS,
     ) -> None:
         #: The number of slots in each level of a wheel.
         self.wheel_size = wheel_size
-        #: The separate budget of the same partitions' dedup filters.
-        self.filters = filters or FilterMemory()
+        #: The separate budget of the same partitions' dedup indexes.
+        self.dedup = dedup or DedupMemory()
         self._nbytes = nbytes
         self._partitions: set[str] = set()
 

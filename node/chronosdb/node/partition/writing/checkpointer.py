@@ -88,7 +88,7 @@ class Checkpointer:
             self.observe_time()
         if first:
             self._changed_ms = self._env.clock.now_ms()
-        if first or self._state.applied_lsn - self._state.saved_lsn >= self._nbytes:
+        if first or self._is_full():
             self._changed.set()
 
     async def run(self) -> None:
@@ -146,10 +146,14 @@ class Checkpointer:
                 self._name,
             )
 
+    def _is_full(self) -> bool:
+        state = self._state
+        return state.applied_lsn - state.saved_lsn >= self._nbytes or state.has_excess_ids()
+
     def _is_due(self) -> bool:
         if self._changed_ms is None:
             return False
-        if self._state.applied_lsn - self._state.saved_lsn >= self._nbytes or self.is_lagging:
+        if self._is_full() or self.is_lagging:
             return True
         # Also due after the clock was set back: the deadline may be years away now.
         return not 0 <= self._env.clock.now_ms() - self._changed_ms < self._interval_ms
