@@ -88,7 +88,7 @@ async def test_a_revocation_applies_to_a_running_long_poll(autojump_clock):
 
         async def revoke():
             await trio.sleep(1)
-            await admin.auth.revoke("u", ["read:t"])
+            await admin.auth.revoke("u", "read:t")
 
         async with trio.open_nursery() as nursery:
             nursery.start_soon(revoke)
