@@ -6,7 +6,7 @@ shift
 
 post() {
     # The token goes through stdin, because other users can read a command line.
-    echo "${CHRONOS_TOKEN:+authorization: Bearer $CHRONOS_TOKEN}" |
+    printf '%s\n' "${CHRONOS_TOKEN:+authorization: Bearer $CHRONOS_TOKEN}" |
         curl -sS --fail-with-body --max-time 90 -H @- -H 'content-type: application/json' \
             "$group/$1" -d "$2"
 }

@@ -40,7 +40,7 @@ async def serving(directory, workers, *options):
         await node.start(90)
         yield node
         assert await node.stop() == 0
-        assert "unexpected error" not in node.log_text()
+        assert not re.search("unexpected error|Traceback", node.log_text())
 
 
 async def until(http, path, condition):
@@ -153,9 +153,10 @@ parameters = { "path.topic" = "spare" }
 
 @pytest.mark.soak
 async def test_generated_requests_get_documented_responses_and_no_server_error(tmp_path):
-    """Set HTTP_EXAMPLES and HTTP_SEED for a longer run, which adds the boundary cases."""
+    """Set HTTP_EXAMPLES and HTTP_SEED for a longer run, with boundary cases and two workers."""
+    examples = os.environ.get("HTTP_EXAMPLES")
     (tmp_path / "schemathesis.toml").write_text(SCHEMATHESIS)
-    async with serving(tmp_path, 1) as node, client(node.http) as http:
+    async with serving(tmp_path, 2 if examples else 1) as node, client(node.http) as http:
         await http.put("/topics/spare")
         await http.put("/topics/orders", json={"partitions": 2})
         await http.put("/schedules/daily", json={"topic": "orders", "json": 1, "cron": "@daily"})
@@ -163,7 +164,6 @@ async def test_generated_requests_get_documented_responses_and_no_server_error(t
         await http.post("/topics/orders/batch", json={"events": events})
         [event] = (await http.post(GROUP + "/pull", json={"wait": 5})).json()["events"]
         await http.post(GROUP + "/nack", json={"receipts": [event["receipt"]], "dead_letter": True})
-        examples = os.environ.get("HTTP_EXAMPLES")
         command = [
             Path(sys.executable).with_name("schemathesis"),
             "run",

@@ -63,16 +63,7 @@ class Puller:
                 raise Conflict(f"group {request.group!r} has the mode {mode!r}; omit the mode")
             request = replace(request, mode=mode)
         frames = await self._take(self._leaders(request.topic), request)
-        deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
-        if not frames:
-            with trio.move_on_at(deadline_s) as scope:
-                async with self._watching.exclusive(key):
-                    while not frames:
-                        scope.deadline = deadline_s
-                        if ready := await self._watch(request):
-                            scope.deadline = math.inf  # Leased events must reach the client.
-                            frames = await self._take(ready, request)
-        return frames
+        return frames or await self._wait_and_take(request)
 
     async def settle(self, request: SettleLeases) -> list[Lease]:
         """Send a verdict to the partition's leader; return the leases on which it had no effect."""
@@ -81,6 +72,23 @@ class Puller:
         is_local = router.here(topic, index) is not None
         leader = self._fanout.me if is_local else router.remote_leader(topic, index)
         return (await self._request(leader, request, LeasesLost)).leases
+
+    async def _wait_and_take(self, request: Pull) -> list[m.Deliver]:
+        deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
+        frames: list[m.Deliver] = []
+        with trio.move_on_at(deadline_s) as scope:
+            async with self._watching.exclusive((request.topic, request.group)):
+                while not frames:
+                    scope.deadline = deadline_s
+                    try:
+                        if ready := await self._watch(request):
+                            scope.deadline = math.inf  # Leased events must reach the client.
+                            frames = await self._take(ready, request)
+                    except ChronosError as error:
+                        if not error.retryable:
+                            raise
+                        await trio.sleep(_POLL_S)
+        return frames
 
     async def _prepare(self, topic: str) -> None:
         if not self._fanout.standalone:

@@ -1,5 +1,6 @@
 """Pulling and settling events, with each request sent to another node."""
 
+import pytest
 import trio
 
 from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
@@ -105,11 +106,26 @@ async def test_acks_and_publishes_survive_a_failover(autojump_clock):
     async with cluster_api(autojump_clock) as (before, nodes):
         await publish(before, 12)
         events = await pull(before, limit=12)
-        await nodes["n2"].kill()
+        await nodes[nodes.any.view.topics["t"].leaders[0]].kill()
         api = Api(*nodes.running)
         await settle(api, "ack", events)
         new = (await publish(api, 24))[12:]
         assert sorted(ids(await pull(api, limit=99))) == sorted(ids(new))
+
+
+@pytest.mark.soak
+async def test_a_long_poll_outlasts_a_failover(autojump_clock):
+    async with cluster_api(autojump_clock) as (_, nodes), trio.open_nursery() as nursery:
+        leader = nodes[(await nodes.topic("u", 1)).leaders[0]]
+        api = Api(*(node for node in nodes.running if node is not leader))
+
+        async def kill():
+            await trio.sleep(11)
+            await leader.kill()
+
+        await api.post("/topics/u/events", message_id="a", payload="", after=12)
+        nursery.start_soon(kill)
+        assert ids((await api.post("/topics/u/groups/g/pull", wait=30))["events"]) == ["a"]
 
 
 async def test_a_restart_keeps_acks_and_redelivers_the_rest(autojump_clock):

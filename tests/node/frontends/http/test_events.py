@@ -109,7 +109,12 @@ async def test_a_request_that_runs_out_of_time_can_be_continued(autojump_clock, 
         monkeypatch.setattr(call, "_WORK_S", 0)
         assert 0 < len((await api.get(EVENTS))["events"]) < 100
         assert ids(await api.pages(EVENTS)) == [f"e{n}" for n in range(150)]
-        assert (await api.post("/topics/t/cancel", all=True))["more"]
+        for verb, options in (("reschedule", {"at": LATER - 1}), ("cancel", {"dry_run": True})):
+            counts, done = [], {"next": "", "more": True}
+            while done["more"]:
+                done = await api.post(f"/topics/t/{verb}", all=True, cursor=done["next"], **options)
+                counts.append(done["count"])
+            assert (sum(counts), len(counts) > 1) == (150, True)
 
 
 @everywhere
@@ -119,7 +124,7 @@ async def test_bulk_changes_affect_what_the_dry_run_counted(autojump_clock, star
         await api.post(EVENTS, payload="", at=LATER + 500, expires_after=1)
         for dry_run in (True, False):
             done = await api.post("/topics/t/cancel", end=LATER + 10, dry_run=dry_run)
-            assert done == {"count": 10, "skipped": 0, "more": False}
+            assert done == {"count": 10, "skipped": 0, "more": False, "next": None}
         move = {"all": True, "at": LATER + 5000}
         assert (await api.post("/topics/t/reschedule", **move, dry_run=True))["count"] == 391
         done = await api.post("/topics/t/reschedule", **move)

@@ -141,11 +141,16 @@ class EventPage(Output):
 
 
 class Affected(Output):
-    """The result of a bulk change. If `more` is true, time ran out: repeat the request."""
+    """The result of a bulk change. If `more` is true, repeat it with `next` as `cursor`."""
 
     count: int = 0
     skipped: int = 0
     more: bool = False
+    next: str | None = None
+
+    def stop_at(self, cursor: str | None) -> None:
+        """Record where the change has to continue, if it is unfinished."""
+        self.more, self.next = cursor is not None, cursor
 
 
 def one_of(**fields: Any) -> Any:

@@ -101,8 +101,29 @@ class Listing(Generic[Place]):
                 proceed = call.has_time and await fill(partition)
             if not len(events) % _ROWS_PER_TURN:
                 await trio.lowlevel.checkpoint()
-        encoded = urlsafe_b64encode(msgspec.msgpack.encode(places)).decode().rstrip("=")
-        return events, encoded if places else None
+        return events, _encode(places)
+
+    async def walk(
+        self,
+        call: Call,
+        partitions: Sequence[int],
+        step: Callable[[int, Place | None], Awaitable[Place | None]],
+        cursor: str,
+    ) -> str | None:
+        """Repeat `step` on each partition until it returns None. Return a cursor if time runs out."""
+        places, first = self._decode(cursor, partitions), True
+
+        async def finish(partition: int) -> None:
+            nonlocal first
+            while partition in places and (call.has_time or first):
+                first = False
+                places[partition] = await call.retry(step, partition, places[partition])
+                if places[partition] is None:
+                    del places[partition]
+                await trio.lowlevel.checkpoint()
+
+        await each(places, finish)
+        return _encode(places)
 
     def _decode(self, cursor: str, partitions: Sequence[int]) -> dict[int, Place | None]:
         if not cursor:
@@ -114,3 +135,9 @@ class Listing(Generic[Place]):
         if not places or not places.keys() <= set(partitions):
             raise InvalidArgument("invalid cursor: pass the `next` of this listing's previous page")
         return places
+
+
+def _encode(places: dict[int, Any]) -> str | None:
+    return (
+        urlsafe_b64encode(msgspec.msgpack.encode(places)).decode().rstrip("=") if places else None
+    )

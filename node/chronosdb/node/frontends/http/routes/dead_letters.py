@@ -9,11 +9,10 @@ from contextlib import suppress
 from functools import partial
 from typing import Annotated, Final
 
-import trio
 from msgspec import Meta
 
 from chronosdb.node.api.access import Action
-from chronosdb.node.frontends.http.call import Call, each
+from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     Affected,
@@ -71,6 +70,7 @@ class LetterSelection(LetterFilter):
     ids: Annotated[frozenset[MessageId], Meta(max_length=limits.MAX_PAGE_ROWS)] | None = None
     all: bool = False
     dry_run: bool = False
+    cursor: Cursor = ""
 
     def __post_init__(self) -> None:
         if not (self.all or self.dry_run) and {self.ids, self.group, self.reason} == {None}:
@@ -144,28 +144,24 @@ async def _change(
     #: A retried event that fails again during this request is left alone.
     changed: set[tuple[str, str]] = set()
 
-    async def is_unfinished(partition: int) -> bool:
-        position: int | None = 0
-        while position is not None and call.has_time:
-            chunk = await call.retry(read, partition, position)
-            letters = [
-                letter
-                for letter in (row.convert() for row in chunk.rows)
-                if (ids is None or ids & {letter.message_id, _origin(letter)[1]})
-                and not (letter.published_ts >= began_ms and _origin(letter) in changed)
-            ]
-            skipped = 0
-            if letters and not selection.dry_run:
-                changed.update(map(_origin, letters))
-                skipped = await call.retry(change, partition, letters)
-            result.count += len(letters) - skipped
-            result.skipped += skipped
-            position = chunk.next
-            await trio.lowlevel.checkpoint()
-        return position is not None
+    async def step(partition: int, position: int | None) -> int | None:
+        chunk = await read(partition, position)
+        letters = [
+            letter
+            for letter in (row.convert() for row in chunk.rows)
+            if (ids is None or ids & {letter.message_id, _origin(letter)[1]})
+            and not (letter.published_ts >= began_ms and _origin(letter) in changed)
+        ]
+        skipped = 0
+        if letters and not selection.dry_run:
+            changed.update(map(_origin, letters))
+            skipped = await call.retry(change, partition, letters)
+        result.count += len(letters) - skipped
+        result.skipped += skipped
+        return chunk.next
 
     began_ms = call.now_ms()
-    result.more = any(await each(partitions, is_unfinished))
+    result.stop_at(await _LISTING.walk(call, partitions, step, selection.cursor))
     return result
 
 

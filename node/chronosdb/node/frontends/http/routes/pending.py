@@ -6,9 +6,10 @@ A key is searched in all partitions, because Kafka producers route keys differen
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
+
+from msgspec.structs import asdict
 
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call, each
@@ -55,6 +56,7 @@ class Selection(TimeRange):
 
     all: bool = False
     dry_run: bool = False
+    cursor: Cursor = ""
 
     def __post_init__(self) -> None:
         if not (self.all or self.dry_run) and {self.start, self.end, self.raw_key()} == {None}:
@@ -69,7 +71,7 @@ class Move(Selection):
 
 
 class Moved(Affected, kw_only=True):
-    """The result of a bulk reschedule. If `more` is true, repeat it with `schedule_ts` as `at`."""
+    """The events moved. To continue, pass `next` as `cursor` and `schedule_ts` as `at`."""
 
     schedule_ts: int
 
@@ -117,7 +119,7 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
 @routes.post("/topics/{topic}/cancel")
 async def cancel_events(call: Call, topic: Name, body: Selection) -> Affected:
     """Cancel the matching pending events. With `dry_run`, only count them."""
-    result = Affected()
+    partitions, result = await call.partitions(Action.CHANGE, topic), Affected()
     options = _where(call, body) | {"limit": limits.MAX_PAGE_ROWS, "dry_run": body.dry_run}
 
     async def cancel(partition: int, after: Place | None) -> Place | None:
@@ -125,7 +127,7 @@ async def cancel_events(call: Call, topic: Name, body: Selection) -> Affected:
         result.count += done.count
         return done.next
 
-    result.more = await _change_pages(call, topic, cancel)
+    result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
     return result
 
 
@@ -136,47 +138,30 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     An event is `skipped` if that time is past its expiry or the topic's `max_delay_ms`.
     """
     due = new_due_ms(body.at, body.after, now_ms := call.now_ms())
-    result = Moved(schedule_ts=now_ms if due is None else due)
+    target, (start, end) = now_ms if due is None else due, body.bounds(now_ms)
     if body.dry_run:
-        counted = await cancel_events(call, topic, body)
-        result.count, result.more = counted.count, counted.more
-        return result
+        return Moved(**asdict(await cancel_events(call, topic, body)), schedule_ts=target)
+    partitions, result = await call.partitions(Action.CHANGE, topic), Moved(schedule_ts=target)
 
-    async def move(span: range, partition: int, after: Place | None) -> Place | None:
+    async def move(partition: int, after: Place | None) -> Place | None:
+        # Step over the target time, where the moved events would be found again.
+        is_before = after is None or after[0] < target
         done = await call.session.reschedule_where(
             topic,
             partition,
-            start_ms=span.start,
-            end_ms=span.stop,
+            start_ms=start if is_before else max(start, target + 1),
+            end_ms=min(end, target) if is_before else end,
             key=body.raw_key(),
-            after=after,
+            after=None if after == (target, 0) else after,
             limit=_MOVES_PER_PAGE,
-            due_ms=result.schedule_ts,
+            due_ms=target,
         )
         result.count += done.count
         result.skipped += done.skipped
-        return done.next
+        return done.next or ((target, 0) if is_before else None)
 
-    # Leave out the target time, where the moved events would be found again.
-    (start, end), target = body.bounds(now_ms), result.schedule_ts
-    for span in (range(start, min(end, target)), range(max(start, target + 1), end)):
-        result.more |= await _change_pages(call, topic, partial(move, span))
+    result.stop_at(await _LISTING.walk(call, partitions, move, body.cursor))
     return result
-
-
-async def _change_pages(
-    call: Call, topic: str, change: Callable[[int, Place | None], Awaitable[Place | None]]
-) -> bool:
-    """Apply a change to all partitions, page by page. Return True if time ran out."""
-
-    async def is_unfinished(partition: int) -> bool:
-        after = None
-        while call.has_time:
-            if (after := await call.retry(change, partition, after)) is None:
-                return False
-        return True
-
-    return any(await each(await call.partitions(Action.CHANGE, topic), is_unfinished))
 
 
 def _where(call: Call, selection: TimeRange) -> dict[str, Any]:
