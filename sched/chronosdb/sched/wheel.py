@@ -53,7 +53,7 @@ TAIL_MAX: Final = 1 << 14
 
 _TIMER: Final = struct.Struct("=qq")
 # Up to here a loop in Python is faster than numpy's fixed cost per call.
-_FEW: Final = 64
+_FEW: Final = 32
 _DISTANT_MS: Final = 1 << 16
 # The smallest batch that is worth buffering, and the size at which the buffer is placed.
 _BUFFER_MIN: Final = 8
