@@ -37,6 +37,11 @@ async def _publish_one(node: Broker, db: Client) -> int:
     return 1
 
 
+async def _prove_disk_fast(node: Broker, db: Client) -> int:
+    """Commit often enough during the warm-up for the node to commit inline."""
+    return sum([await _publish_one(node, db) for _ in range(5)])
+
+
 async def _publish_by_many(node: Broker, db: Client) -> int:
     async with trio.open_nursery() as callers:
         for _ in range(_CALLERS):
@@ -79,7 +84,7 @@ async def _consume_reading(_: Broker, db: Client) -> int:
 
 #: The hot paths, in the order of the documented table.
 PATHS: Final[dict[str, HotPath]] = {
-    "publish, one caller": HotPath(_publish_one),
+    "publish, one caller": HotPath(_publish_one, _prove_disk_fast),
     "publish, 64 callers at once": HotPath(_publish_by_many),
     "publish_many, 1 event, 64 callers at once": HotPath(_publish_apart),
     "publish_many, 1,000 events": HotPath(_publish_batch),
