@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from chronosdb.client import InvalidArgument, LeaseLost, NotFound, Reject, Worker
+from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing import Broker
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
@@ -146,7 +147,8 @@ async def test_concurrent_transactions_share_a_request_but_not_a_failure(autojum
         async with trio.open_nursery() as nursery:
             for event in await anext(events.batches()):
                 nursery.start_soon(copy, event)
-        found = b"".join(sorted(await stored(db))), partition_of(node, "t").state.receipts.unsaved
+        kinds = [record.kind for record in partition_of(node, "t").history().log.scan()]
+        found = b"".join(sorted(await stored(db))), kinds.count(Kind.ATOMIC)
         assert found == ((b"012345", 1) if third == "out" else (b"01245", 5))
 
 
