@@ -452,7 +452,7 @@ async def test_the_client_library_validates_group_requests_and_survives_a_restar
         await db.delete_group("t", "g")
         with pytest.raises(ValueError, match="group"):
             await db.group("t", "no such name")
-        with pytest.raises(ValueError, match="start must be"):
+        with pytest.raises(ValueError, match="to must be"):
             await db.reset_group("t", "g", to="yesterday")
 
 
