@@ -144,7 +144,9 @@ def test_every_client_message_has_an_operation_and_a_row_here():
 def test_every_argument_has_a_schema_field_that_validates_it():
     for name, operation in OPERATIONS.items():
         arguments = set(inspect.signature(getattr(Session, name)).parameters)
-        assert arguments - {"self", "done", "client"} <= set(operation.schema.__struct_fields__)
+        assert arguments - {"self", "done", "client", "request"} <= set(
+            operation.schema.__struct_fields__
+        )
 
 
 async def test_a_denied_request_has_no_effect(autojump_clock):
