@@ -119,10 +119,11 @@ function dueChart(axis, topics) {
     return card(
       title,
       null,
-      empty(
-        `Nothing is due in the next ${axis.name}`,
-        "Scheduled events appear here within seconds.",
-      ),
+      empty(`Nothing is due in the next ${axis.name}`, [
+        "Published events appear here. Recurring runs are listed under ",
+        link("Schedules", "schedules"),
+        ".",
+      ]),
     );
   const series = [...Map.groupBy(active, colorOf)]
     .sort(([a], [b]) => a.localeCompare(b))
