@@ -1,9 +1,15 @@
 """Errors and limits that apply to all HTTP requests."""
 
+from dataclasses import replace
+from itertools import cycle
+
+import pytest
 import trio
 
 from chronosdb.node.frontends.http import requests
-from tests.support.http_api import Api, cluster_api, standalone_api
+from tests.support.http_api import Api, cluster_api, publish, standalone_api
+from tests.support.in_cluster import Cluster
+from tests.support.seeded_trio import schedule_by
 
 JSON = {"content-type": "application/json"}
 EVENTS = "/topics/t/events"
@@ -70,3 +76,55 @@ async def test_a_cluster_without_a_quorum_asks_to_retry(autojump_clock):
             response = await Api(nodes["n1"]).send("POST", EVENTS, json={"payload": ""})
         assert (response.status_code, response.headers["retry-after"]) == (503, "1")
         await nodes["n1"].kill()
+
+
+@pytest.mark.soak
+async def test_extreme_times_are_accepted_or_refused_without_a_failure(autojump_clock):
+    """Generated requests rarely hold times that pass validation."""
+    times = [
+        0,
+        -(2**63),
+        -(2**62),
+        2**62,
+        2**63 - 1,
+        "9" * 30,
+        "0001-01-01T00:00Z",
+        "9999-12-31T23:59Z",
+    ]
+    async with cluster_api(autojump_clock) as (api, _):
+        await publish(api, 6, after=99)
+        for n, (time, span) in enumerate(zip(times, cycle([0, 1e-9, 2**52, 1e308, "999999d"]))):
+            schedule = {"topic": "t", "payload": "", "cron": "@daily", "catch_up": span}
+            for method, path, fields in (
+                ("POST", EVENTS, {"payload": "", "at": time, "expires_after": span}),
+                ("POST", EVENTS, {"payload": "", "after": span, "expires_at": time}),
+                ("PATCH", f"{EVENTS}/e{n}", {"at": time}),
+                ("GET", EVENTS, {"start": time}),
+                ("GET", "/topics/t/count", {"start": "now", "end": time}),
+                ("GET", "/topics/t/replay", {"start": time, "by": "scheduled"}),
+                ("GET", "/topics/t/replay", {"start": time}),
+                ("POST", "/topics/t/reschedule", {"all": True, "at": time}),
+                ("POST", "/topics/t/cancel", {"end": time}),
+                ("POST", f"/topics/t/groups/g{n}/pull", {"start": time}),
+                ("POST", "/topics/t/groups/g0/reset", {"to": time, "force": True}),
+                ("PUT", "/schedules/s", schedule | {"start": time}),
+                ("PUT", "/schedules/s", schedule | {"cron": None, "every": span, "end": time}),
+            ):
+                await api.post(EVENTS, payload="", after=99)
+                response = await api.send(
+                    method, path, **{"params" if method == "GET" else "json": fields}
+                )
+                assert response.status_code < 500, (path, fields, response.text)
+
+
+async def test_a_node_of_the_previous_release_is_sent_no_new_request(autojump_clock, nursery):  # noqa: ARG001
+    schedule_by(0)
+    nodes = Cluster(nursery, ("n1", "n2"), 0, {})
+    old = nodes["n2"]
+    old.environment = lambda: replace(type(old).environment(old), supported_level=0)
+    await nodes.start()
+    assert "n2" in (await nodes.topic(partitions=4)).leaders
+    api = Api(nodes["n1"])
+    for refusal in (await api.get(EVENTS, 409), await api.post("/topics/t/groups/g/pull", 409)):
+        assert "upgrade" in refusal["detail"]
+    await nodes.stop()
