@@ -111,7 +111,11 @@ def consume(
         except Conflict:
             if mode is not None:
                 raise
-            await read(db, (await db.group(topic, group)).mode)
+            existing = (await db.group(topic, group)).mode
+            if existing == "kafka":
+                message = f'group "{group}" belongs to Kafka consumers: choose another --group'
+                raise Conflict(message) from None
+            await read(db, existing)
 
     app.run(body)
 

@@ -17,8 +17,8 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument
 
 _GROUP_KEY: Final = 0
 _TRANSACTION_KEY: Final = 1
-#: The limit of one member's subscriptions, and of one group's assignments. Kafka's is 1 MiB.
-_OPAQUE_BYTES_MAX: Final = 2 * 1024 * 1024
+#: The limit of one member's subscriptions, and of one group's assignments.
+_OPAQUE_BYTES_MAX: Final = 1024 * 1024
 
 
 def caller_of(request: Request, generation: int = NO_GENERATION) -> Caller:
@@ -84,12 +84,13 @@ async def join_group(call: Call, request: Request) -> Response:
 def _join(call: Call, request: Request) -> Join:
     protocols = {protocol.name: protocol.metadata for protocol in request.protocols}
     _check_size(protocols)
-    subscriptions = protocols.values() if request.protocol_type == "consumer" else ()
+    # A consumer lists the same topics for each of its strategies.
+    subscription = next(iter(protocols.values()), b"")
     return Join(
         caller_of(request),
         request.protocol_type,
         protocols,
-        frozenset().union(*map(subscribed_topics, subscriptions)),
+        frozenset(subscribed_topics(subscription) if request.protocol_type == "consumer" else ()),
         request.session_timeout.total_seconds(),
         getattr(request, "rebalance_timeout", request.session_timeout).total_seconds(),
         call.client_id[:255],

@@ -1,0 +1,106 @@
+"""Every Kafka API needs a login and the right grants."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+
+from chronosdb.node.frontends.kafka.apis import declare_apis
+from chronosdb.node.frontends.kafka.schema import ErrorCode
+from tests.support.kafka import LISTEN, RawKafka, produce_fields, record_batch
+from tests.support.kafka_member import Member, join_fields
+from tests.support.secured import ADMIN_TOKEN, GRANT_SETS, secured_broker, token_of
+
+APIS = {api.name: api for api in declare_apis().values()}
+BEFORE_LOGIN = {"api_versions", "sasl_handshake", "sasl_authenticate"}
+#: These reveal only addresses, issue a random id, or return a filtered list.
+ANY_USER = {"describe_cluster", "find_coordinator", "init_producer_id", "list_groups"}
+
+ANY_VERB = "publish consume read change administer describe operate"
+#: Partition 0 of topic "t", in the field names of all APIs.
+TOPICS = {"topics": [{"name": "t", "topic": "t", "partitions": [{}], "partition_indexes": [0]}]}
+STRANGER = {"group_id": "g", "member_id": "stranger"}
+NEW_TOPIC = {"name": "new", "num_partitions": 1, "replication_factor": 1}
+#: For each API: a version, a request, and the verbs that each suffice for it.
+REQUESTS = {
+    "metadata": (12, TOPICS, ANY_VERB),
+    "produce": (9, produce_fields(record_batch((0, None, b"", []))), "publish"),
+    "fetch": (12, TOPICS, "read consume"),
+    "list_offsets": (5, TOPICS, ANY_VERB),
+    "offset_for_leader_epoch": (4, TOPICS, ANY_VERB),
+    "join_group": (9, {"group_id": "new"} | join_fields(), "consume"),
+    "sync_group": (5, STRANGER, "consume"),
+    "heartbeat": (4, STRANGER, "consume"),
+    "leave_group": (5, STRANGER | {"members": [STRANGER]}, "consume"),
+    "offset_commit": (8, STRANGER | TOPICS, "consume"),
+    "offset_fetch": (7, STRANGER | TOPICS, ANY_VERB),
+    "offset_delete": (0, STRANGER | TOPICS, "administer"),
+    "describe_groups": (5, {"groups": ["g"]}, ANY_VERB),
+    "delete_groups": (2, {"groups_names": ["idle"]}, "administer"),
+    "create_topics": (7, {"topics": [NEW_TOPIC]}, "administer"),
+    "delete_topics": (5, {"topic_names": ["new"]}, "administer"),
+    "describe_configs": (4, {"resources": [{"resource_type": 2, "resource_name": "t"}]}, ANY_VERB),
+}
+
+
+@asynccontextmanager
+async def active_group(clock):
+    """Run a secured node on which group "g" consumes "t"; yield its member and a login function."""
+    async with secured_broker(clock, kafka_listen=LISTEN) as (node, admin):
+
+        async def user(name, *grants):
+            raw = await RawKafka.connect(node)
+            token = ADMIN_TOKEN if name == "admin" else await token_of(admin, name, *grants)
+            assert not (await raw.login(name, token)).error_code
+            return raw
+
+        member = Member(await user("admin"))
+        await member.commit(0)
+        await member.join()
+        await member.sync(member)
+        yield member, user
+
+
+def test_every_api_has_a_row():
+    assert BEFORE_LOGIN | ANY_USER | REQUESTS.keys() == APIS.keys()
+
+
+async def test_a_request_before_the_login_closes_the_connection(clock):
+    async with secured_broker(clock, kafka_listen=LISTEN) as (node, _):
+        for name in sorted(APIS.keys() - BEFORE_LOGIN):
+            raw = await RawKafka.connect(node)
+            with pytest.raises(EOFError):
+                await raw.request(name, APIS[name].max_version)
+
+
+async def test_every_api_with_every_set_of_grants(clock):
+    async with active_group(clock) as (member, user):
+        for number, grants in enumerate(GRANT_SETS):
+            await member.raw.request("offset_commit", 8, group_id="idle", **TOPICS)
+            assert await member.heartbeat() is ErrorCode.none
+            raw = await user(f"user-{number}", *grants)
+            for name, (version, fields, verbs) in REQUESTS.items():
+                sufficient = {"role:admin", *(f"{verb}:*" for verb in verbs.split())}
+                response = repr(await raw.request(name, version, **fields))
+                # An idle group does not exist for a user who may see none of its topics.
+                denied = "authorization_failed" in response or "group_id_not_found" in response
+                assert denied == sufficient.isdisjoint(grants), (grants, response)
+
+
+async def test_a_grant_for_one_group_covers_no_other(clock):
+    async with active_group(clock) as (_, user):
+        member = Member(await user("u", "consume:t/mine"))
+        assert await member.commit(1) is ErrorCode.group_authorization_failed
+        assert await member.committed() is ErrorCode.group_authorization_failed
+        assert (await member.join()).error_code is ErrorCode.group_authorization_failed
+        assert (await member.join(group_id="mine")).error_code is ErrorCode.none
+        listed = await member.raw.request("list_groups", 5)
+        assert [group.group_id for group in listed.groups] == ["mine"]
+
+
+async def test_a_user_cannot_join_a_group_that_consumes_other_topics(clock):
+    async with active_group(clock) as (member, user):
+        outsider = Member(await user("u", "consume:own"))
+        for fields in (join_fields("own"), {"group_id": "new", "protocol_type": "connect"}):
+            joined = await outsider.join(**fields)
+            assert joined.error_code is ErrorCode.group_authorization_failed
+        assert await member.heartbeat() is ErrorCode.none
