@@ -114,7 +114,7 @@ def test_new_ids_are_rarely_looked_up_in_the_store(monkeypatch):
     reads, get_many = [], store.get_many
     monkeypatch.setattr(store, "get_many", lambda keys: reads.append(keys) or get_many(keys))
     assert index.find([b"%d new" % n for n in range(10_000)]) is None
-    assert 0 < len(reads) < 200
+    assert 0 < len(reads) < 70
 
 
 def test_a_missing_block_is_an_error_instead_of_a_new_id():

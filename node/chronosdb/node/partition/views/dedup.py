@@ -16,7 +16,14 @@ import msgspec
 import numpy as np
 
 from chronosdb.node.partition.views.id_catalog import Catalog, Retained
-from chronosdb.node.partition.views.id_table import Entries, Table, Words, entries_of, search
+from chronosdb.node.partition.views.id_table import (
+    NO_FILTER,
+    Entries,
+    Table,
+    Words,
+    entries_of,
+    search,
+)
 from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue
 
@@ -27,8 +34,6 @@ _LEGACY: Final = b"id:"
 _LEGACY_BATCH: Final = 65_536
 #: Ids hashed per call, which holds the GIL for about half a millisecond.
 _HASH_BATCH: Final = 4096
-#: Stands in for a filter that does not fit in memory. It admits every id.
-_NO_FILTER: Final = np.array([2**64 - 1], np.uint64)
 
 _decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
 
@@ -123,10 +128,10 @@ class DedupIndex:
         # Every filter saves one read per lookup, so the smallest are worth the most.
         tables = sorted(self._next.catalog.readable(), key=lambda table: table.blocks)
         filters = self._next.filters
-        filters.update(dict.fromkeys(tables, _NO_FILTER))
+        filters.update(dict.fromkeys(tables, NO_FILTER))
         for table in tables[: self._reserve([table.filter_bytes for table in tables])]:
-            words = self._saved.filters.get(table, _NO_FILTER)
-            filters[table] = table.read_filter(self._tables) if words is _NO_FILTER else words
+            words = self._saved.filters.get(table, NO_FILTER)
+            filters[table] = table.read_filter(self._tables) if words is NO_FILTER else words
 
     def end_checkpoint(self) -> None:
         """Switch to the checkpoint's tables, and free the ids that it has saved."""

@@ -2,8 +2,9 @@
 
 An *entry* is an id's 128-bit XXH3 digest and its event's offset. The digest selects a *block* of
 about 192 entries, which is one row, so the store handles 192 times fewer keys than there are ids.
-It also selects one word of a Bloom filter, which rules out 99.5% of absent ids without a read.
-Tables are written and deleted in *pages*: up to 128 blocks, and one row with their filter words.
+It also selects a *line* of four words in a split block Bloom filter, and two bits in each word.
+The filter rules out about 99.85% of absent ids without a read.
+Tables are written and deleted in *pages*: up to 128 blocks, and one row with their filter lines.
 
 This is the only module that uses xxhash.
 """
@@ -13,6 +14,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from itertools import pairwise
+from operator import and_
 from typing import Final, NamedTuple, TypeAlias, cast
 
 import numpy as np
@@ -29,8 +31,12 @@ Words: TypeAlias = NDArray[np.uint64]
 BLOCK_ENTRIES: Final = 192
 PAGE_BLOCKS: Final = 128
 #: 16 bits of filter per entry.
-_BLOCK_WORDS: Final = 48
-_DIGEST: Final = struct.Struct("<QQ")
+_BLOCK_LINES: Final = 12
+_LINE_WORDS: Final = 4
+#: Stands in for a filter that does not fit in memory. It admits every id.
+NO_FILTER: Final = np.full((1, _LINE_WORDS), 2**64 - 1, np.uint64)
+#: The 32 bits that select a block and a line, and 16 bits for each word of the line.
+_DIGEST: Final = struct.Struct("<4xI4H")
 _ENTRY: Final = struct.Struct("<16sQ")
 #: Table number, row kind, and block or page number.
 _KEY: Final = struct.Struct(">QcI")
@@ -38,7 +44,7 @@ _KEY: Final = struct.Struct(">QcI")
 _BITS: Final = [1 << (n & 63) | 1 << (n >> 6) for n in range(4096)]
 _BITS_ARRAY: Final = np.array(_BITS, np.uint64)
 #: Up to this many ids, a loop in Python is faster than numpy's fixed cost per call.
-_FEW: Final = 16
+_FEW: Final = 10
 
 
 class Table(NamedTuple):
@@ -57,7 +63,7 @@ class Table(NamedTuple):
 
     @property
     def filter_bytes(self) -> int:
-        return 8 * _BLOCK_WORDS * self.blocks
+        return 8 * _LINE_WORDS * _BLOCK_LINES * self.blocks
 
     def including(self, entries: Entries) -> Table:
         """Return this description, extended to count `entries`."""
@@ -82,11 +88,11 @@ class Table(NamedTuple):
     def encode(self, page: int, entries: Entries) -> Iterator[tuple[bytes, bytes]]:
         """Return the rows of a page, given its sorted entries. Empty blocks get a row too."""
         blocks = self._blocks_of(page)
-        slots = _slots(entries, self.blocks * _BLOCK_WORDS) - blocks.start * _BLOCK_WORDS
-        words = np.zeros(len(blocks) * _BLOCK_WORDS, np.uint64)
+        slots = _slots(entries, self.blocks * _BLOCK_LINES) - blocks.start * _BLOCK_LINES
+        words = np.zeros((len(blocks) * _BLOCK_LINES, _LINE_WORDS), np.uint64)
         firsts = np.flatnonzero(np.diff(slots, prepend=-1))
         words[slots[firsts]] = np.bitwise_or.reduceat(_masks(entries), firsts)
-        edges = slots.searchsorted(np.arange(len(blocks) + 1) * _BLOCK_WORDS).tolist()
+        edges = slots.searchsorted(np.arange(len(blocks) + 1) * _BLOCK_LINES).tolist()
         values = [entries[start:stop].tobytes() for start, stop in pairwise(edges)]
         return zip(self.keys(page), [*values, words.tobytes()], strict=True)
 
@@ -100,16 +106,17 @@ class Table(NamedTuple):
 
     def read_filter(self, store: KeyValue) -> Words:
         """Read the table's Bloom filter."""
-        words = np.empty(self.blocks * _BLOCK_WORDS, np.uint64)
+        words = np.empty((self.blocks * _BLOCK_LINES, _LINE_WORDS), np.uint64)
         for page in range(self.pages):
             [raw] = _read(store, [self._filter_key(page)])
-            start = page * PAGE_BLOCKS * _BLOCK_WORDS
-            words[start : start + PAGE_BLOCKS * _BLOCK_WORDS] = np.frombuffer(raw, np.uint64)
+            start = page * PAGE_BLOCKS * _BLOCK_LINES
+            lines = np.frombuffer(raw, np.uint64).reshape(-1, _LINE_WORDS)
+            words[start : start + PAGE_BLOCKS * _BLOCK_LINES] = lines
         return words
 
     def read_offset(self, store: KeyValue, digest: bytes) -> int:
         """Read the offset that is stored for a digest; -1 if there is none."""
-        number = (_DIGEST.unpack(digest)[0] >> 32) * self.blocks >> 32
+        number = _DIGEST.unpack(digest)[0] * self.blocks >> 32
         [block] = _read(store, [self._block_key(number)])
         at = block.find(digest)
         while at > 0 and at % _ENTRY.size:
@@ -166,11 +173,15 @@ def _probe_few(
     tables: Iterable[tuple[Table, Words]], digests: Sequence[bytes]
 ) -> Iterator[tuple[Table, int]]:
     """Yield (table, index of a digest) wherever the table's filter admits the digest."""
-    for i, (first, second) in enumerate(map(_DIGEST.unpack, digests)):
-        top = first >> 32
-        mask = _BITS[second & 4095] | _BITS[second >> 16 & 4095] | _BITS[second >> 32 & 4095]
+    for i, (top, *parts) in enumerate(map(_DIGEST.unpack, digests)):
+        masks = [_BITS[part & 4095] for part in parts]
+        first = masks[0]
         for table, words in tables:
-            if words.item(top * len(words) >> 32) & mask == mask:
+            line = top * len(words) >> 32
+            if (
+                words.item(line, 0) & first == first
+                and list(map(and_, words[line].tolist(), masks)) == masks
+            ):
                 yield table, i
 
 
@@ -181,8 +192,9 @@ def _probe_many(
     halves = _halves(digests)
     masks = _masks(halves)
     for table, words in tables:
-        admitted = words.take(_slots(halves, len(words))) & masks == masks
-        for i in admitted.nonzero()[0].tolist():
+        misses = words.take(_slots(halves, len(words)), axis=0) & masks != masks
+        # The four booleans of a line are tested as one integer.
+        for i in (misses.view(np.uint32) == 0).nonzero()[0].tolist():
             yield table, i
 
 
@@ -196,9 +208,8 @@ def _slots(digests: Words, count: int) -> Int64s:
 
 
 def _masks(digests: Words) -> Words:
-    """Return the six filter bits of each digest."""
-    bits = _BITS_ARRAY.take(digests.view(np.uint16)[:, 4:7] & 4095)
-    return bits[:, 0] | bits[:, 1] | bits[:, 2]
+    """Return the bits that each digest sets in its line of the filter."""
+    return _BITS_ARRAY.take(digests.view(np.uint16)[:, 4:8] & 4095)
 
 
 def _read(store: KeyValue, keys: Iterable[bytes]) -> list[bytes]:

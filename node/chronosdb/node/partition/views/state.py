@@ -48,7 +48,7 @@ _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
 _SAVE_EVERY: Final = 16 * 1024 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
-_VIEWS_VERSION: Final = 11
+_VIEWS_VERSION: Final = 12
 #: This version differs only in having a row per message id, which the dedup index converts.
 _CONVERTIBLE_VERSION: Final = 10
 #: A batch is in memory until it is written, about 100 bytes for a key.
