@@ -288,8 +288,6 @@ class Connection:
 
     def _dispatch(self, message: m.ClientMessage | m.ServerMessage) -> None:
         match message:
-            case m.Published():  # The most frequent response skips the cases below.
-                self._resolve(message.request, message)
             case m.Deliver() | m.Reclaim():
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.
                 if sink := self._sinks.get(message.subscription):

@@ -86,7 +86,7 @@ class Poller:
             watch.ended.set()
 
 
-_CURRENT: Final = trio.lowlevel.RunVar[Poller]("poller")
+_CURRENT: Final = trio.lowlevel.RunVar[Poller | None]("poller")
 
 
 def current_poller() -> Poller:
