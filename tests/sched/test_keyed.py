@@ -93,3 +93,17 @@ def test_random_failures_and_restarts_keep_key_order_and_finish(seed):
             else:
                 acked += queue.ack(*lease[:2], len(keys), lease[2])
     assert cursor.low == len(keys)
+
+
+def test_a_transaction_that_overlaps_a_late_ack_blocks_no_key():
+    queue, keys = KeyedQueue(POLICY, Cursor()), [b"a", b"b", b"a", b"b"]
+    take(queue, keys)
+    queue.expire(50, 0)
+    take(queue, keys, 2, 60)
+    [late] = queue.ack(0, 2, member=1)
+    queue.ack(0, 1)  # Member 2's transaction was already being written.
+    queue.commit(0, 1)
+    queue.commit(*late)
+    assert take(queue, keys, 1, 60) == {2: 1}
+    settle(queue, 1, member=2)
+    assert take(queue, keys, 1, 60) == {3: 1}

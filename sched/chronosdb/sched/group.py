@@ -229,9 +229,10 @@ class GroupQueue:
 
     def commit(self, start: int, stop: int) -> None:
         """Mark the events numbered `[start, stop)` as finished, once their ack is durable."""
-        if self._acked.remove(start, stop) != [(start, stop)]:
-            self._forget(start, stop)
-            self._reserve(start, stop)
+        if (acked := self._acked.remove(start, stop)) != [(start, stop)]:
+            for run in RunSet(acked).gaps(start, stop):
+                self._forget(*run)
+                self._reserve(*run)
         self._cursor.settle(start, stop)
         self.suspects.clear(start, stop)
 
