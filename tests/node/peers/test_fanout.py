@@ -1,4 +1,4 @@
-"""Fanout's handling of malformed responses."""
+"""Fanout's handling of malformed responses and failing handlers."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ProtocolError
+from chronosdb.wire.errors import ChronosError, ProtocolError
 
 
 class _Peer:
@@ -42,3 +42,24 @@ async def test_a_malformed_response_raises_protocol_error(response):
     fanout = Fanout("n1", cast("Any", None), cast("RpcEndpoint", _Peer(response)))
     with pytest.raises(ProtocolError):
         await fanout.request("n2", m.DescribeGroup(0, "t", "g"), m.GroupReply)
+
+
+class _Loopback:
+    """Passes each request to the handler that was registered."""
+
+    def serve(self, _name, method):
+        self._method = method
+
+    async def request(self, _peer, _name, body):
+        return await self._method("n1", body)
+
+
+async def test_a_bug_in_a_forwarded_request_fails_only_that_request(caplog):
+    async def broken(*_):
+        raise IndexError
+
+    fanout = Fanout("n1", cast("Any", None), cast("RpcEndpoint", _Loopback()))
+    fanout.serve(m.DescribeGroup, broken)
+    with pytest.raises(ChronosError, match="unexpected error on node n1"):
+        await fanout.request("n2", m.DescribeGroup(0, "t", "g"), m.GroupReply)
+    assert "IndexError" in caplog.text

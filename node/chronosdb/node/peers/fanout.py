@@ -16,7 +16,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.frames import FRAME_BYTES_MAX
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors
-from chronosdb.raft import ClusterView, NodeState
+from chronosdb.raft import ClusterView, NodeState, RaftError
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
@@ -159,6 +159,12 @@ class Fanout:
                 response = await self._dispatch(peer, envelope.message)
             except ChronosError as error:
                 return _failed(error)
+            except (OSError, RaftError):
+                raise  # A failed disk stops the node.
+            except Exception:
+                # As in the front ends, a bug that one client's request hits must not stop the node.
+                logger.exception("unexpected error in a request from node %s", peer)
+                return _failed(ChronosError(f"unexpected error on node {self.me}; see its log"))
             return response
         return _failed(
             Timeout(f"the request timed out on node {self.me} after {envelope.within_ms} ms")
