@@ -2,19 +2,27 @@
 
 from __future__ import annotations
 
+from functools import partial
 from itertools import count
+from types import SimpleNamespace
 
+import msgspec
 import pytest
 import trio
 
 from chronosdb.client import Client, Delivery, Event, InvalidArgument, NotFound
+from chronosdb.client.cli.replay import _print
 from chronosdb.node.groups.redrive import Redrive
-from chronosdb.wire import Row
+from chronosdb.node.integrity.republish import Republisher
+from chronosdb.wire import Row, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import TARGETED
 from chronosdb.wire.errors import Overloaded
+from chronosdb.wire.letters import FailureInfo
+from tests.node.transactions.support import partition_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
+from tests.support.kafka import kafka_broker, record
 
 ONCE = {"max_attempts": 1}
 
@@ -163,3 +171,80 @@ async def test_a_redrive_keeps_the_first_id_in_a_header_and_warns_of_other_group
         await db.dlq.redrive("t")
         assert "handled them already (billing)" in caplog.text
         assert [e.meta for e in await read(db, "billing")] == [{"chronos.original_id": name}]
+
+
+async def test_the_headers_of_a_letter_cannot_redirect_a_redrive(clock):
+    async with topic_broker(clock) as (node, _), node.library() as db:
+        for topic in ("t.dlq", "payments"):
+            await db.create_topic(topic)
+        headers = msgspec.structs.asdict(FailureInfo("", "g", 1, "payments", 0, 0, "a", 0))
+        await db.publish("t.dlq", b"p", meta=headers)
+        assert await db.dlq.redrive("t") == 1
+        assert [event async for event in db.replay("payments")] == []
+        assert [event.payload for event in await read(db, "g")] == [b"p"]
+
+
+async def test_a_redrive_keeps_the_due_time_of_a_failed_effect(clock):
+    async with topic_broker(clock) as (node, _), node.library() as db:
+        await db.publish("t", b"old", message_id="a")
+        due_ms = node.now_ms + 3_600_000
+        async with db.transaction(id="1") as tx:
+            tx.publish("t", b"new", message_id="a", at=due_ms)
+        await trio.sleep(1)
+        assert await db.dlq.redrive("t") == 1
+        assert [(e.payload, e.schedule_ts) async for e in db.pending("t")] == [(b"new", due_ms)]
+
+
+async def test_a_retry_stays_in_the_partition_that_a_kafka_producer_chose(clock):
+    async with kafka_broker(clock, partitions=2) as (_, db, raw):
+        await db.update_topic("t", **ONCE)
+        chosen = 1 - partition_for(b"k", b"", 2)
+        await raw.produce(record(key=b"k"), partition=chosen)
+        await read(db, "g", fail=True)
+        await db.dlq.retry("t")
+        assert [event.partition for event in await read(db, "g")] == [chosen]
+
+
+async def test_letters_of_a_group_that_moved_to_kafka_stay_listed(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        await db.update_topic("t", **ONCE)
+        names = await publish(db, 1)
+        await read(db, "g", fail=True)
+        await db.delete_group("t", "g")
+        topics = [{"name": "t", "partitions": [{"committed_offset": 1}]}]
+        await raw.request("offset_commit", 8, group_id="g", topics=topics)
+        assert [group.mode for group in await db.groups("t")] == ["kafka"]
+        assert await db.dlq.retry("t") == 0
+        assert await listed(db) == names
+
+
+async def test_republishing_repeats_a_retry_once_and_only_for_its_group(clock):
+    async with topic_broker(clock, topic=ONCE) as (node, _), node.library() as db:
+        await db.create_topic("lost", **ONCE)
+        await db.publish("lost", b"p", message_id="a", meta={"own": 1})
+        async with db.consume("lost", group="g") as events:
+            await (await anext(events)).nack()
+        await db.create_topic("t.dlq")
+        await read(db, "g")
+        log = partition_of(node, "lost").history().log
+        fork_lsn = log.end_lsn
+        await db.dlq.retry("lost")
+        for published in (1, 0):
+            report = await Republisher(db, "t", log, fork_lsn).run(lambda _: None)
+            assert (report.published, report.rejected) == (published, 0)
+        assert [(e.message_id, e.meta) for e in await read(db, "g")] == [("a", {"own": 1})]
+        assert await read(db, "other") == await listed(db) == []
+
+
+async def test_an_export_omits_the_copy_that_a_retry_stored(clock):
+    async with topic_broker(clock, topic=ONCE) as (node, _), node.library() as db:
+        names = await publish(db, 1)
+        await read(db, "g", fail=True)
+        await db.dlq.retry("t")
+        await db.publish("t", b"", message_id="z")
+        lines = []
+        app = SimpleNamespace(json=True, output=SimpleNamespace(text=lines.extend))
+        clock.autojump_threshold = 1  # The lines are printed in a real thread.
+        await _print(app, "t", "offset", partial(db.replay, "t"), 2, follow=False)
+        clock.autojump_threshold = 0
+        assert [msgspec.json.decode(line)["message_id"] for line in lines] == [*names, "z"]

@@ -42,6 +42,7 @@ from chronosdb.wire.letters import (
     split_failure_info,
     with_original_id,
 )
+from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 
 # Not under "chronosdb.client", which is silent unless the application configures logging.
@@ -232,7 +233,10 @@ def _found(place: _Place, batch: EventBatch, i: int) -> Found:
         key=key,
     )
     meta = with_original_id(meta, failure.message_id)
-    row = Row(_new_id(place, message_id), NOW, key or b"", meta, payload, RELATIVE)
+    # An event that a transaction failed to publish has no offset, and may not be due yet.
+    is_early = failure.offset < 0 and place.published_ms < failure.schedule_ts <= MAX_TIME_MS
+    due_ms = failure.schedule_ts if is_early else NOW
+    row = Row(_new_id(place, message_id), due_ms, key or b"", meta, payload, RELATIVE)
     return Found(place.partition, place.position, letter, row)
 
 
@@ -336,7 +340,7 @@ class DeadLetters:
         self,
         topic: str,
         *,
-        ids: Iterable[str] | None = None,
+        ids: Iterable[MessageId] | None = None,
         group: str | None = None,
         rate: float | None = None,
         progress: Callable[[int], object] | None = None,
@@ -381,8 +385,8 @@ class DeadLetters:
                     progress(retried)
         if skipped:
             logger.warning(
-                "%d dead letter(s) of topic %s cannot be retried, because their group does not"
-                " exist or they are too large; redrive or purge them",
+                "%d dead letter(s) of topic %s cannot be retried, because they are too large,"
+                " or their group is gone or is now a Kafka group; redrive or purge them",
                 skipped,
                 topic,
             )
@@ -402,21 +406,24 @@ class DeadLetters:
         one. Every group receives them, and a warning is logged if that includes groups other than
         the one that failed: use `retry` to avoid this. An interrupted redrive is safe to repeat.
         `ids` and `group` restrict the selection, and `rate` limits the events per second.
+        An event that a transaction failed to publish keeps its due time.
 
         Raises:
             NotFound: no such topic.
             InvalidArgument: `rate` is not a positive number.
         """
         pacer, count = _Pacer(rate), 0
+        # Not the topic in a letter's headers, which any publisher of the dead-letter topic can set.
+        source = check_name("topic", topic).removesuffix(SUFFIX)
         async for letters in self._pages(topic, _filter(ids, group), create_group=True):
             page = _events_among(letters)
             if page and not count:
-                await self._warn_of_other_groups(page[0].letter)
+                await self._warn_of_other_groups(source, page[0].letter)
             for start in range(0, len(page), pacer.batch_size):
                 portion = page[start : start + pacer.batch_size]
                 await pacer.wait()
                 pacer.sent(len(portion))
-                await self._publish(portion)
+                await self._publish(source, portion)
                 await self._settle(topic, portion, "redriven")
                 count += len(portion)
         return count
@@ -447,9 +454,8 @@ class DeadLetters:
     def _pages(self, topic: str, selection: Filter, *, create_group: bool = False) -> Pages:
         return Pages(self._cluster, self._topics, topic, selection, create_group=create_group)
 
-    async def _warn_of_other_groups(self, letter: DeadLetter) -> None:
+    async def _warn_of_other_groups(self, topic: str, letter: DeadLetter) -> None:
         try:
-            topic = check_name("topic", letter.topic)
             reply = await self._cluster.call(partial(m.ListGroups, topic=topic), m.GroupsReply)
         except ChronosError:
             return  # The warning is not worth failing the redrive for.
@@ -463,12 +469,8 @@ class DeadLetters:
                 ", ".join(others),
             )
 
-    async def _publish(self, letters: Sequence[Found]) -> None:
-        by_topic: defaultdict[str, list[Found]] = defaultdict(list)
-        for found in letters:
-            by_topic[found.letter.topic].append(found)
-        for topic, some in by_topic.items():
-            await self._topics.routed(topic, partial(self._publish_to, topic, some))
+    async def _publish(self, topic: str, letters: Sequence[Found]) -> None:
+        await self._topics.routed(topic, partial(self._publish_to, topic, letters))
 
     async def _publish_to(self, topic: str, letters: Sequence[Found], partitions: int) -> None:
         rows: defaultdict[int, list[Row]] = defaultdict(list)

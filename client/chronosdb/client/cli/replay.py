@@ -121,13 +121,16 @@ async def _print(
         capacity = min(_BATCH_EVENTS, left or _BATCH_EVENTS) - 1
         if capacity:
             batch += events.take(capacity)
+        last = batch[-1]
+        # An import would publish a retried dead letter as a second event, for every group.
+        if not (batch := [event for event in batch if not event.is_retry]):
+            continue
         if app.json:
             lines = [json_line(_as_json(topic, event)) for event in batch]
         else:
             lines = [_as_text(by, event) for event in batch]
         # Write in a thread, so that the connection stays alive while stdout blocks.
         await anyio.to_thread.run_sync(app.output.text, lines, abandon_on_cancel=True)
-        last = batch[-1]
         left = None if left is None else left - len(batch)
 
 

@@ -9,6 +9,7 @@ from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.wire import messages as m
+from chronosdb.wire.batch import TARGETED
 from chronosdb.wire.messages.replay import STATES, ReplayBy
 
 
@@ -83,6 +84,11 @@ class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
     def latest_schedule_ts(self) -> int:
         """The due time in epoch ms after any rescheduling, whatever the replay's order."""
         return self._chunk.due[self._index] if self._chunk.due else self.schedule_ts
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether this is the copy of an earlier event that `dlq.retry` stored for one group."""
+        return bool(self._chunk.batch.flags[self._index] & TARGETED)
 
     @property
     def fired_ts(self) -> int | None:

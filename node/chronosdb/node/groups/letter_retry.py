@@ -18,13 +18,14 @@ import trio
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.groups.redrive import Redrive, open_letters
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, RetryLetters
-from chronosdb.raft import FeatureLevel
+from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.sched import RunSet
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
@@ -42,6 +43,9 @@ class _Letter(NamedTuple):
     #: Empty for an event that was published directly to the dead-letter topic.
     group: str
     original_id: str
+    #: The original event's partition, and when the event became a dead letter.
+    partition: int
+    failed_ms: int
     copy: Row
 
 
@@ -124,13 +128,13 @@ class LetterRetrier:
         return m.DeadLettersRetried(NO_REQUEST, len(stored), len(letters) - len(stored), remaining)
 
     async def _copy(self, topic: str, letters: Sequence[_Letter]) -> RunSet:
-        """Copy the letters of existing groups to `topic`; return the positions of those stored."""
-        partitions = self._broker.topic(topic).partitions
+        """Copy the letters of native groups to `topic`; return the positions of those stored."""
+        info = self._broker.topic(topic)
         by_target: defaultdict[int, list[_Letter]] = defaultdict(list)
         for letter in letters:
-            if (topic, letter.group) in self._metadata.view.groups:
-                key, message_id = letter.copy.key or None, letter.original_id.encode()
-                by_target[partition_for(key, message_id, partitions)].append(letter)
+            group = self._metadata.view.groups.get((topic, letter.group))
+            if group is not None and group.mode != KAFKA_MODE:  # A fetch hides targeted events.
+                by_target[_target(letter, info)].append(letter)
         stored = RunSet()
         errors: list[ChronosError] = []
 
@@ -164,6 +168,16 @@ class LetterRetrier:
         return letters
 
 
+def _target(letter: _Letter, topic: TopicInfo) -> int:
+    """Return the partition that holds the other events with a letter's key.
+
+    Kafka producers hash keys differently, so ours decides only if the topic was created again.
+    """
+    if letter.failed_ms >= topic.created_ms and 0 <= letter.partition < topic.partitions:
+        return letter.partition
+    return partition_for(letter.copy.key or None, letter.original_id.encode(), topic.partitions)
+
+
 def _matching(page: m.DeadLettersPage, request: RetryLetters) -> list[_Letter]:
     """Return the letters of a page that a request selects, each with the event to publish."""
     if not page.batch:
@@ -180,5 +194,6 @@ def _matching(page: m.DeadLettersPage, request: RetryLetters) -> list[_Letter]:
             copy_id = "retry-" + hashlib.blake2b(origin.encode(), digest_size=16).hexdigest()
             key, payload = batch.key(i) or b"", batch.payload(i)
             copy = Row(copy_id.encode(), NOW, key, meta, payload, RELATIVE | TARGETED)
-            letters.append(_Letter(position, group, original_id, copy))
+            partition = failure.partition if failure else 0
+            letters.append(_Letter(position, group, original_id, partition, published[i], copy))
     return letters

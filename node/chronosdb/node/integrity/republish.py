@@ -16,12 +16,12 @@ from chronosdb.client.meta import decode_meta
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.wal import Log, Record
 from chronosdb.wire import Event, EventBatch
 from chronosdb.wire.batch import TARGETED
-from chronosdb.wire.errors import Conflict, InvalidArgument
+from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
+from chronosdb.wire.letters import SUFFIX
 
 _BATCH_EVENTS: Final = 1000
 _BATCH_BYTES: Final = 4 * 1024 * 1024
@@ -61,6 +61,8 @@ class Republisher:
         self._changes: dict[int, int | None] = {}
         #: The last offset of each id that may have been replaced. Its earlier events are obsolete.
         self._newest: dict[bytes, int] = {}
+        #: The ids of the restored dead letters, which must be retried again.
+        self._letters: list[str] = []
         self._report = Report()
 
     async def run(self, advance: Callable[[int], None]) -> Report:
@@ -88,8 +90,10 @@ class Republisher:
                 if offset in unmatched:
                     unmatched.remove(offset)
                     await self._change(batch, index, due_ms)
-                if offset >= self._first_lost and (event := self._rebuild(batch, index, due_ms)):
-                    if batch.message_id(index) in self._newest:
+                if offset >= self._first_lost and (event := _event(batch, index, due_ms)):
+                    if batch.flags[index] & TARGETED:
+                        await self._restore_letter(event)
+                    elif batch.message_id(index) in self._newest:
                         await self._publish(events)
                         await self._replace(event, record.ts_ms)
                         events = []
@@ -102,24 +106,16 @@ class Republisher:
                 events, nbytes = [], 0
         await self._publish(events)
         advance(nbytes)
+        await self._client.dlq.retry(self._topic, ids=self._letters)
         for offset in sorted(unmatched):
             self._report.reject(f"offset {offset}", "cancelled or rescheduled, but not in this log")
         return self._report
-
-    def _rebuild(self, batch: EventBatch, index: int, due_ms: int | None) -> Event | None:
-        """Return the event to publish. Reject a retried dead letter: it would reach all groups."""
-        if not batch.flags[index] & TARGETED:
-            return _event(batch, index, due_ms)
-        group, event = as_published(batch, index)
-        reason = f"a dead letter retried only for group {group}; restore the letter and retry it"
-        self._report.reject(event.message_id.decode(errors="replace"), reason)
-        return None
 
     def _read_transactions(self) -> None:
         """Find the ids that may have been replaced, and reject effects that were not relayed."""
         outbox = Outbox()
         for record in self._log.scan(self._start.lsn):
-            if record.kind == Kind.ATOMIC:
+            if _may_replace(record):
                 self._newest.update((b.message_id(i), at) for at, b, i, _ in _events_in(record))
             for part in records.parts(record):
                 if part.kind in {Kind.ENQUEUE, Kind.RELAYED}:
@@ -150,6 +146,17 @@ class Republisher:
         else:
             self._report.changed += result.outcome in {"cancelled", "rescheduled"}
 
+    async def _restore_letter(self, copy: Event) -> None:
+        """Turn a retried dead letter back into a letter. In its topic it would reach all groups."""
+        try:
+            [result] = await self._client.publish_many(self._topic + SUFFIX, [copy], acks="quorum")
+        except (Conflict, InvalidArgument, NotFound) as error:
+            self._report.reject(str(copy.message_id), error)
+        else:
+            self._letters.append(str(copy.message_id))
+            self._report.duplicates += result.duplicate
+            self._report.published += not result.duplicate
+
     async def _replace(self, event: Event, published_ms: int) -> None:
         """Publish an event that may be a replacement, unless the cluster has a newer version."""
         current = await self._client.get(self._topic, str(event.message_id), key=event.key)
@@ -171,6 +178,12 @@ class Republisher:
             duplicates = sum(result.duplicate for result in results)
             self._report.duplicates += duplicates
             self._report.published += len(results) - duplicates
+
+
+def _may_replace(record: Record) -> bool:
+    """Tell whether a record is a replacement or transaction. Kafka batches have 0 or 2 receipts."""
+    kinds = [part.kind for part in records.parts(record)]
+    return kinds.count(Kind.RECEIPT) == 1 or Kind.RECEIVED in kinds
 
 
 def _events_in(record: Record) -> Iterator[tuple[int, EventBatch, int, int]]:
