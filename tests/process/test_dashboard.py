@@ -183,6 +183,22 @@ def test_search_by_key_and_reschedule_all_matches(page, site):
 
 
 @pytest.mark.soak
+def test_a_change_that_runs_out_of_time_continues_at_its_cursor(page, site):
+    site.db.create_topic("long")
+    site.db.publish("long", "", after=600)
+    bodies = []
+
+    def respond(route):
+        bodies.append(route.request.post_data_json)
+        route.fulfill(json={"count": 4, "more": len(bodies) == 1, "next": "c", "schedule_ts": 7})
+
+    log_in(page, "events?topic=long")
+    page.route("**/reschedule", respond)
+    act(page, "Reschedule all", "Reschedule 1 event?", "Rescheduled 8 events", after="1h")
+    assert bodies == [{"all": True, "after": "1h"}, {"all": True, "cursor": "c", "at": 7}]
+
+
+@pytest.mark.soak
 def test_pause_a_schedule(page, site):
     site.db.create_topic("reports")
     site.db.schedules.put("nightly", "reports", "", cron="0 3 * * *")

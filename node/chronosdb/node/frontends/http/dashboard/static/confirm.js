@@ -10,8 +10,8 @@ let toastTimer;
 /**
  * Ask for confirmation, then run an action.
  *
- * `action.count()` and `action.run(fields)` resolve to {count, more, skipped}, where `more` means
- * that the request ran out of time. An action without `count` affects exactly one item.
+ * `action.count(resume)` and `action.run(resume, fields)` each send one request, with `resume`
+ * added to its body. An action without `count` affects exactly one item.
  */
 export async function confirm(action) {
   const { verb, noun } = action;
@@ -37,22 +37,37 @@ export async function confirm(action) {
     tools,
   );
   const dialog = h("dialog", { "aria-labelledby": "question" }, form);
-  let total = 0;
 
   function report(text) {
     if (dialog.open) message.textContent = text;
     else toast(text);
   }
 
+  /** Continue a request that ran out of time, until it is done or the dialog is closed. */
+  async function repeat(send, progress) {
+    let [count, skipped, resume] = [0, 0, {}];
+    for (;;) {
+      const result = (await send(resume)) ?? {};
+      count += result.count ?? 1;
+      skipped += result.skipped ?? 0;
+      if (!result.more || !dialog.open) return { count, skipped, more: result.more };
+      title.textContent = `${progress} ${plural(count, noun)} so far…`;
+      // A delay must not start again with each request.
+      resume = { cursor: result.next, at: result.schedule_ts, after: undefined };
+    }
+  }
+
   async function run(fields) {
     submit.disabled = true;
     try {
-      const { count = 1, more, skipped } = (await action.run(fields)) ?? {};
-      total += count;
-      if (!more) dialog.close();
+      report("");
+      const { count, skipped, more } = await repeat(
+        (resume) => action.run(resume, fields),
+        action.done,
+      );
+      dialog.close();
       const skips = skipped ? ` Skipped ${number(skipped)}.` : "";
-      report(`${action.done} ${plural(total, noun)}.${skips}${more ? " More remain." : ""}`);
-      submit.textContent = "Continue";
+      report(`${action.done} ${plural(count, noun)}.${skips}${more ? " Stopped early." : ""}`);
     } catch (error) {
       report(error.message);
     }
@@ -64,11 +79,9 @@ export async function confirm(action) {
   document.body.append(dialog);
   dialog.showModal();
   try {
-    const { count, more } = (await action.count?.()) ?? { count: 1 };
-    submit.disabled = !count && !more;
-    title.textContent = submit.disabled
-      ? `No ${noun}s match`
-      : `${verb} ${more ? "at least " : ""}${plural(count, noun)}?`;
+    const count = action.count ? (await repeat(action.count, "Counted")).count : 1;
+    submit.disabled = !count;
+    title.textContent = count ? `${verb} ${plural(count, noun)}?` : `No ${noun}s match`;
   } catch (error) {
     title.textContent = error.needs ? "No permission" : "Could not count";
     report(error.message);
@@ -76,8 +89,8 @@ export async function confirm(action) {
 }
 
 /** Make an action's `count` from a route that supports dry runs. */
-export const dryRun = (route, selection) => () =>
-  request("POST", route, { ...selection, dry_run: true });
+export const dryRun = (route, selection) => (resume) =>
+  request("POST", route, { ...selection, ...resume, dry_run: true });
 
 function toast(text) {
   const element = document.getElementById("toast");

@@ -251,8 +251,8 @@ function bulkActions(topic, filter) {
     .join("\n");
   const move = (when) =>
     request("POST", path`/topics/${topic}/reschedule`, { ...selection, ...when });
-  return actions(" all", { subject, count: dryRun(cancel, selection) }, move, () =>
-    request("POST", cancel, selection),
+  return actions(" all", { subject, count: dryRun(cancel, selection) }, move, (resume) =>
+    request("POST", cancel, { ...selection, ...resume }),
   );
 }
 
@@ -264,7 +264,7 @@ function actions(suffix, scope, move, cancel) {
         verb: "Fire",
         done: "Fired",
         effect: "Delivery starts at once. This cannot be undone.",
-        run: () => move({ at: "now" }),
+        run: (resume) => move({ at: "now", ...resume }),
       }),
     ),
     button(`Reschedule${suffix}`, () =>
@@ -279,9 +279,9 @@ function actions(suffix, scope, move, cancel) {
           ),
           field("Time", h("input", { name: "at", type: "datetime-local" })),
         ],
-        run: ({ after, at }) => {
+        run: (resume, { after, at }) => {
           if (!after === !at) throw new Error("Fill in exactly one of the two fields.");
-          return move(after ? { after } : { at: Date.parse(at) });
+          return move({ ...(after ? { after } : { at: Date.parse(at) }), ...resume });
         },
       }),
     ),

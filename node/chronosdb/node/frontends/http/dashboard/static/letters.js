@@ -132,7 +132,7 @@ function actions(topic, subject, selection, suffix = "") {
       subject,
       noun: "dead letter",
       count: selection.ids ? null : dryRun(route, selection),
-      run: () => request("POST", route, selection),
+      run: (resume) => request("POST", route, { ...selection, ...resume }),
     });
   };
   return [
