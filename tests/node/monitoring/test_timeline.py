@@ -63,6 +63,24 @@ def test_counters_leave_nothing_in_the_store_once_their_events_are_gone():
     assert overtaken.count([range(0, 2 * DAY_MS, DAY_MS)]) is None
 
 
+def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
+    monkeypatch.setattr("chronosdb.node.partition.views.due_counts._RECOUNT_EVENTS", 10_000)
+    store, count = MemoryKV(), 200_000
+    timers = Timers(store, START_MS, TimerMemory())
+    timers.publish(START_MS + np.arange(count), 0)
+    timers.place()
+    store.write(timers.begin_checkpoint(1))
+    for _ in range(2):
+        timers = Timers(store, START_MS, TimerMemory())
+        timers.load()
+        assert not timers.counts.load(1)
+        timers.recount()
+    reader, today_ms = timers.counts.reader(), START_MS - START_MS % DAY_MS
+    [journal] = reader.journals.values()
+    assert len(journal.new) < 8 * 10_000
+    assert reader.count([range(today_ms, today_ms + 3 * DAY_MS, DAY_MS)]).sum() == count
+
+
 async def test_viewers_share_one_reading(autojump_clock, monkeypatch):
     reads, count = [], CountReader.count
     monkeypatch.setattr(CountReader, "count", lambda *args: reads.append(1) or count(*args))

@@ -33,6 +33,8 @@ _BLOCKS: Final = b"due:offset:"
 _STAMP: Final = b"due:lsn"
 #: Counters per page, and offsets per block.
 _SPAN: Final = 2048
+#: The events that a recount holds in memory. Saving them takes about 100 bytes each.
+_RECOUNT_EVENTS: Final = 1 << 21
 
 
 @dataclass(slots=True)
@@ -135,11 +137,21 @@ class DueCounts:
         stamp = self._store.get(_STAMP)
         if stamp == lsn.to_bytes(8):
             self._stamp = stamp
-        elif stamp is not None:  # An older release has written checkpoints since.
+        elif stamp is not None:  # An older release ran since, or a recount was interrupted.
             for prefix in (*_PAGES.values(), _BLOCKS):
                 self._store.delete_range(prefix, prefix + b"\xff")
             self._store.write((), [_STAMP])
         return self._stamp is not None
+
+    def spill(self) -> None:
+        """Move a large journal to the store during a recount. Does blocking I/O.
+
+        The counters then match no checkpoint, so a crash before the next one discards them.
+        """
+        if len(self._journal.new) >= 8 * _RECOUNT_EVENTS:
+            rows = _changed_rows(self._store, self._journal, PendingSet())
+            self._stamp, self._journal = b"partial", _Journal()
+            self._store.write([*rows, (_STAMP, self._stamp)])
 
     def begin_checkpoint(
         self, lsn: int, pending: PendingSet

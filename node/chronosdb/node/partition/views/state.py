@@ -292,7 +292,7 @@ class PartitionState:
         if not loaded:
             self._reset()
         elif not self.timers.counts.load(self.applied_lsn):
-            self.timers.recount()
+            self.timers.recount(self._log.has_space)
             if self._log.has_space():
                 self._save()
         end_lsn = self._log.end_lsn if committed_lsn is None else committed_lsn

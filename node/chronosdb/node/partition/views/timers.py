@@ -9,7 +9,7 @@ A cancelled or rescheduled timer stays in the wheel and on disk, and is skipped 
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from itertools import chain
 from typing import Final
@@ -305,7 +305,7 @@ class Timers:
         self.moved = _decode_moved(self._stored(_MOVED_KEY))
         self._horizon_ms = BEGINNING_MS
 
-    def recount(self) -> None:
+    def recount(self, has_space: Callable[[], bool] = lambda: True) -> None:
         """Fill `counts` from a checkpoint of a release that kept no counters. Does blocking I/O."""
         uncounted = self.pending.copy()
         key: bytes | None = b""
@@ -315,6 +315,8 @@ class Timers:
             mask = uncounted.filter(due.offsets)
             self.counts.add(due if mask is None else due.where(mask))
             uncounted.discard_many(due.offsets)
+            if has_space():
+                self.counts.spill()
 
     def fill(self) -> None:
         """Load the earliest timers into the empty wheel after recovery. Does blocking I/O."""
