@@ -10,8 +10,12 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.client import Client, Event
+from chronosdb.wire import messages as m
+from chronosdb.wire.frames import frame
+from chronosdb.wire.single import encode_single
 from tests.budget.counting import Instructions
 from tests.support.in_process import Broker, broker
+from tests.support.raw_client import event as raw_event
 
 _PAYLOAD: Final = b"x" * 256
 _HOUR_MS: Final = 3_600_000
@@ -50,10 +54,22 @@ async def _publish_by_many(node: Broker, db: Client) -> int:
 
 
 async def _publish_apart(node: Broker, db: Client) -> int:
-    """Send one request per event, as separate clients would, so only the node can batch them."""
+    """Call `publish_many` once per event. Concurrent calls share requests."""
     async with trio.open_nursery() as callers:
         for one in _events(node.now_ms + _HOUR_MS, count=_CALLERS):
             callers.start_soon(db.publish_many, "t", [one])
+    return _CALLERS
+
+
+async def _publish_raw(node: Broker, _: Client) -> int:
+    """Send one request per event, as separate clients would, so only the node can batch them."""
+    client, frames = await node.connect(), []
+    for _n in range(_CALLERS):
+        row = raw_event(node.random.randbytes(8).hex(), node.now_ms + _HOUR_MS, _PAYLOAD)
+        request = m.Publish(client.number(), "t", 0, memoryview(encode_single(row)))
+        frames.append(frame(m.encode(request)))
+    await client.stream.send_all(b"".join(frames))
+    await client.reply(request.request)
     return _CALLERS
 
 
@@ -87,6 +103,7 @@ PATHS: Final[dict[str, HotPath]] = {
     "publish, one caller": HotPath(_publish_one, _prove_disk_fast),
     "publish, 64 callers at once": HotPath(_publish_by_many),
     "publish_many, 1 event, 64 callers at once": HotPath(_publish_apart),
+    "64 one-event requests, without the library": HotPath(_publish_raw),
     "publish_many, 1,000 events": HotPath(_publish_batch),
     "deliver and ack, in the log's order": HotPath(_consume, _publish_due),
     "deliver and ack, in another order": HotPath(_consume, _publish_scattered),
