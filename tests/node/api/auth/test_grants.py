@@ -80,3 +80,12 @@ async def test_a_schedule_of_another_topic_cannot_be_read_or_replaced(autojump_c
                 await db.schedules.put("t", topic="t", payload=b"x", every=60)
             with pytest.raises(NotFound):
                 await db.schedules.delete("absent")
+
+
+async def test_a_consumer_cannot_discard_dead_letters_through_the_redrive_group(autojump_clock):
+    async with secured_broker(autojump_clock) as (node, admin):
+        await admin.create_topic("t.dlq")
+        async with node.library(token=await token_of(admin, "ann", "consume:t*")) as db:
+            with pytest.raises(AuthError, match=r"consume:t\.dlq/chronos\.redrive"):
+                async with db.consume("t.dlq", group="chronos.redrive", mode="shared"):
+                    pass

@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 
 from chronosdb.node.api.access import CLUSTER, Action, Kind, Permission, Resource
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.messages import REDRIVE_GROUP
 from chronosdb.wire.text import quoted
 
 #: The name of the built-in user, and of the built-in role that allows everything.
@@ -56,6 +57,8 @@ class Grant(NamedTuple):
             return False
         if resource.kind is Kind.GROUP and not _matches(self.group, resource.group):
             return False
+        if need.action is Action.CONSUME and resource.group == REDRIVE_GROUP != self.group:
+            return False  # An ack in this group discards a dead letter, so no wildcard covers it.
         if resource.kind is Kind.SCHEDULE and need.action is Action.READ:
             return self.action in {Action.READ, Action.ADMINISTER}
         return need.action in {self.action, Action.DESCRIBE}
