@@ -96,6 +96,7 @@ def run_service(
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
     open_files.raise_limit()
     gc_tuning.collect_rarely()
+    gc_tuning.share_one_arena()
     shorten_switch_interval()
     try:
         with _record_signals() as early:

@@ -1,4 +1,4 @@
-"""Garbage collector tuning for a node's large, long-lived heap.
+"""Garbage collector and allocator tuning for a node's large, long-lived heap.
 
 With a thousand partitions a full collection takes a third of a second, during which nothing runs
 and no heartbeat is sent. Reference counting frees nearly all of a node's garbage anyway.
@@ -6,16 +6,29 @@ and no heartbeat is sent. Reference counting frees nearly all of a node's garbag
 
 from __future__ import annotations
 
+import ctypes
 import gc
 from typing import Final
 
 #: Allocations per young collection, then younger collections per older one.
 _THRESHOLDS: Final = (10_000, 20, 20)
+#: The parameter number in glibc's malloc.h.
+_M_ARENA_MAX: Final = -8
 
 
 def collect_rarely() -> None:
     """Raise the garbage collection thresholds for the whole process."""
     gc.set_threshold(*_THRESHOLDS)
+
+
+def share_one_arena() -> None:
+    """Make all threads allocate from one glibc arena. Call this before threads start.
+
+    Otherwise, every thread that once built an index file or a checkpoint keeps that memory. The GIL
+    already serializes most allocations.
+    """
+    if (mallopt := getattr(ctypes.CDLL(None), "mallopt", None)) is not None:
+        mallopt(_M_ARENA_MAX, 1)
 
 
 def freeze_heap() -> None:
