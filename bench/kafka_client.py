@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import closing
 
+import anyio
 import confluent_kafka as kafka
 
 from bench.errors import BenchError
@@ -32,7 +33,8 @@ async def publish(address: str, load: Load) -> Counted:
     for start in range(0, load.count, load.batch):
         numbers = range(start, min(start + load.batch, load.count))
         while len(producer) > load.batch * load.callers:
-            producer.poll(0.002)
+            producer.poll(0)  # With a short timeout, librdkafka would spin.
+            await anyio.sleep(0.002)
         for number, due_ms in zip(numbers, load.dues(numbers), strict=True):
             headers = [("chronos-schedule-ts", b"%d" % due_ms)]
             producer.produce(load.topic, payload(number), headers=headers)

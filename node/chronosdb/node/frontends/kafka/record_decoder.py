@@ -48,7 +48,8 @@ _CODEC_BITS: Final = 0x07
 _TRANSACTION_BITS: Final = 0x30
 _MAGIC_AT: Final = 16
 #: The input that one step decodes, which bounds how long timers wait for the event loop.
-_STEP_BYTES: Final = 64 * 1024
+_STEP_BYTES: Final = 128 * 1024
+_ID_SUFFIXES: Final = [b"%04x" % index for index in range(MAX_BATCH_EVENTS)]
 _INTERPRETED: Final = frozenset({SCHEDULE_TS, DELAY_MS, EVENT_ID})
 
 _encode_meta = msgspec.msgpack.Encoder().encode
@@ -99,87 +100,140 @@ class RecordDecoder:
     def __init__(self, header: BatchHeader, now_ms: int, id_prefix: bytes) -> None:
         self._header = header
         self._now_ms = now_ms
-        self._id_format = id_prefix + b"%04x"
-        #: Each event's id, due time, key, meta, payload and flags.
-        self._rows: list[tuple[bytes, int, bytes, bytes, bytes, int]] = []
-        self._checked_names = set(_INTERPRETED)
+        self._ids = [id_prefix + suffix for suffix in _ID_SUFFIXES[: header.records]]
+        self._dues: list[int] = []
+        self._keys: list[bytes] = []
+        self._metas: list[bytes] = []
+        self._values: list[bytes] = []
+        self._flags = bytearray([RELATIVE]) * header.records
+        #: Header names that are neither misspelled nor reserved.
+        self._plain_names = set(_INTERPRETED)
         #: One `Verb` per record.
         self.verbs = bytearray(header.records)
 
     def steps(self, data: bytes) -> Iterator[None]:
         """Decode the records, pausing between steps. Raises KafkaError."""
-        at, pause_at = 0, _STEP_BYTES
+        pause_at = _STEP_BYTES
         try:
-            for index in range(self._header.records):
-                if at > pause_at:
-                    pause_at = at + _STEP_BYTES
+            for index, (timestamp, key, value, headers, end) in enumerate(
+                _split(data, self._header)
+            ):
+                meta, count = read_headers(headers)
+                if count > len(meta) or not self._plain_names.issuperset(meta):
+                    meta = self._check_names(meta, count, headers)
+                meta[TIMESTAMP] = timestamp
+                if value is None or key == b"" or EVENT_ID in meta:
+                    self._add_optional(index, key, value, meta)
+                if SCHEDULE_TS in meta:
+                    self._flags[index] = 0
+                    self._dues.append(_scheduled(meta))
+                else:
+                    self._dues.append(_delayed(meta, self._now_ms) if DELAY_MS in meta else NOW)
+                self._keys.append(key or b"")
+                self._metas.append(_encode_meta(meta))
+                self._values.append(value or b"")
+                if end > pause_at:
+                    pause_at = end + _STEP_BYTES
                     yield
-                at = self._read(data, at, index)
         except IndexError:
-            raise InvalidRecord(len(self._rows), "it is truncated") from None
+            raise InvalidRecord(len(self._values), "it is truncated") from None
         except (InvalidArgument, ProtocolError) as error:
-            raise InvalidRecord(len(self._rows), error.message) from None
-        if at != len(data):
-            raise KafkaError(ErrorCode.invalid_record, "the batch's length and count do not match")
+            raise InvalidRecord(len(self._values), error.message) from None
 
     def events(self) -> bytes:
-        """Return the decoded records as an encoded event batch."""
-        ids, dues, keys, metas, payloads, flags = zip(*self._rows, strict=True)
+        """Return the decoded records as an encoded event batch, or raise KafkaError."""
+        _check_size("key", max(map(len, self._keys)), MAX_KEY_BYTES)
+        _check_size("value", max(map(len, self._values)), MAX_PAYLOAD_BYTES)
         return encode_columns(
-            ids=ids, dues=dues, keys=keys, metas=metas, payloads=payloads, flags=flags
+            ids=self._ids,
+            dues=self._dues,
+            keys=self._keys,
+            metas=self._metas,
+            payloads=self._values,
+            flags=self._flags,
         )
 
-    def _read(self, data: bytes, at: int, index: int) -> int:
-        """Add the record at byte `at`, and return its end."""
-        length, at = read_uvarint(data, at)
-        end = at + (length >> 1)
-        delta, at = read_uvarint(data, at + 1)
-        _, at = read_uvarint(data, at)
-        key_size, start = read_uvarint(data, at)
-        at = start + (key_size >> 1)
-        key = data[start:at]
-        value_size, start = read_uvarint(data, at)
-        at = start + (value_size >> 1)
-        value = data[start:at]
-        if length & 1 or (key and key_size & 1) or (value and value_size & 1):
-            raise ProtocolError("it has a negative length")
-        if len(key) > MAX_KEY_BYTES or len(value) > MAX_PAYLOAD_BYTES or end - at > MAX_META_BYTES:
-            raise KafkaError(
-                ErrorCode.message_too_large,
-                f"record {index} exceeds a limit: {MAX_KEY_BYTES} bytes for the key,"
-                f" {MAX_PAYLOAD_BYTES} for the value, or {MAX_META_BYTES} for the headers",
-            )
-        meta, count = read_headers(data[at:end])
-        if not (self._checked_names.issuperset(meta) or self._check_names(meta)) or count > len(
-            meta
-        ):
-            meta = {name: meta[name] for name in meta if name not in RESERVED}
-            meta[RAW_HEADERS] = data[at:end]
-        meta[TIMESTAMP] = timestamp = self._header.base_timestamp + ((delta >> 1) ^ -(delta & 1))
-        if not -1 <= timestamp <= MAX_TIME_MS:
-            raise KafkaError(ErrorCode.invalid_timestamp, f"timestamp {timestamp} is out of range")
-        if not key_size:
+    def _add_optional(
+        self, index: int, key: bytes | None, value: bytes | None, meta: dict[str, Any]
+    ) -> None:
+        """Handle an event id, an empty key and a null value."""
+        if EVENT_ID in meta:
+            self._ids[index] = _event_id(meta[EVENT_ID])
+        if key == b"":
             meta[EMPTY_KEY] = True
-        if value_size == 1:
+        if value is None:
             meta[NULL_VALUE] = True
             if _INTERPRETED.intersection(meta) == {EVENT_ID}:
                 self.verbs[index] = Verb.CANCEL
-        message_id = _event_id(meta[EVENT_ID]) if EVENT_ID in meta else self._id_format % index
-        due_ms, flags = _due(meta, self._now_ms)
-        self._rows.append((message_id, due_ms, key, _encode_meta(meta), value, flags))
-        return end
 
-    def _check_names(self, headers: dict[str, Any]) -> bool:
-        """Tell whether no name is reserved. Reject misspellings, which would fire a record early."""
-        for name in headers:
+    def _check_names(self, meta: dict[str, Any], count: int, headers: bytes) -> dict[str, Any]:
+        """Return the meta to store. Reject misspelled names, which would fire a record early."""
+        for name in meta:
             if (
                 name.strip().lower().startswith(("chronos-", "chronos_"))
                 and name not in _INTERPRETED
             ):
                 known = ", ".join(sorted(_INTERPRETED))
                 raise InvalidArgument(f"header {quoted(name)} is unknown; use one of {known}")
-        self._checked_names = (headers.keys() | _INTERPRETED) - RESERVED
-        return RESERVED.isdisjoint(headers)
+        plain = {name: value for name, value in meta.items() if name not in RESERVED}
+        self._plain_names = plain.keys() | _INTERPRETED
+        return plain if len(plain) == count else plain | {RAW_HEADERS: headers}
+
+
+def _split(
+    data: bytes, header: BatchHeader
+) -> Iterator[tuple[int, bytes | None, bytes | None, bytes, int]]:
+    """Yield each record's timestamp, key, value, encoded headers and end.
+
+    Varints of their usual width are read inline: a call for each would double the cost.
+    """
+    end, base = 0, header.base_timestamp
+    for _ in range(header.records):
+        low, high = data[end], data[end + 1]
+        if low >= 0x80 > high:
+            length, at = low - 0x80 + high * 0x80, end + 2
+        else:
+            length, at = (low, end + 1) if low < 0x80 else read_uvarint(data, end)
+        end = at + length // 2
+        delta, at = data[at + 1], at + 2
+        if delta >= 0x80:
+            delta, at = read_uvarint(data, at - 1)
+        timestamp = base + ((delta >> 1) ^ -(delta & 1))
+        # The offset delta is skipped, because offsets are assigned on firing.
+        at = (
+            at + 1
+            if data[at] < 0x80
+            else at + 2
+            if data[at + 1] < 0x80
+            else read_uvarint(data, at)[1]
+        )
+        key_size, start = data[at], at + 1
+        if key_size >= 0x80:
+            key_size, start = read_uvarint(data, at)
+        at = start + key_size // 2
+        key = None if key_size == 1 else data[start:at]
+        low, high = data[at], data[at + 1]
+        if low >= 0x80 > high:
+            size, start = low - 0x80 + high * 0x80, at + 2
+        else:
+            size, start = (low, at + 1) if low < 0x80 else read_uvarint(data, at)
+        at = start + size // 2
+        value = None if size == 1 else data[start:at]
+        if length & 1 or (key and key_size & 1) or (value and size & 1):
+            raise ProtocolError("it has a negative length")
+        if not -1 <= timestamp <= MAX_TIME_MS:
+            raise KafkaError(ErrorCode.invalid_timestamp, f"timestamp {timestamp} is out of range")
+        if end - at > MAX_META_BYTES:
+            _check_size("list of headers", end - at, MAX_META_BYTES)
+        yield timestamp, key, value, data[at:end], end
+    if end != len(data):
+        raise KafkaError(ErrorCode.invalid_record, "the batch's length and count do not match")
+
+
+def _check_size(part: str, size: int, limit: int) -> None:
+    if size > limit:
+        message = f"a record's {part} has {size} bytes, and the limit is {limit}"
+        raise KafkaError(ErrorCode.message_too_large, message)
 
 
 def _event_id(value: object) -> bytes:
@@ -188,22 +242,21 @@ def _event_id(value: object) -> bytes:
     raise InvalidArgument(f"{EVENT_ID} must be 1 to {MAX_MESSAGE_ID_BYTES} bytes of UTF-8 text")
 
 
-def _due(headers: dict[str, Any], now_ms: int) -> tuple[int, int]:
-    """Return a record's due time and event flags."""
-    if SCHEDULE_TS in headers:
-        text = headers[SCHEDULE_TS]
-        if DELAY_MS in headers:
-            raise InvalidArgument(f"give either {SCHEDULE_TS} or {DELAY_MS}, not both")
-        if not isinstance(text, str):
-            raise InvalidArgument(f"{SCHEDULE_TS} must be text: epoch milliseconds or ISO-8601")
-        # Thirteen digits are a time from 2001 to 2286, which needs no further checks.
-        is_plain = len(text) == 13 and text.isascii() and text.isdigit() and text[0] != "0"
-        return int(text) if is_plain else parse_time_ms(text), 0
-    if DELAY_MS not in headers:
-        return NOW, RELATIVE
+def _scheduled(headers: dict[str, Any]) -> int:
+    text = headers[SCHEDULE_TS]
+    if DELAY_MS in headers:
+        raise InvalidArgument(f"give either {SCHEDULE_TS} or {DELAY_MS}, not both")
+    if not isinstance(text, str):
+        raise InvalidArgument(f"{SCHEDULE_TS} must be text: epoch milliseconds or ISO-8601")
+    # Thirteen digits are a time from 2001 to 2286, which needs no further checks.
+    is_plain = len(text) == 13 and text.isascii() and text.isdigit() and text[0] != "0"
+    return int(text) if is_plain else parse_time_ms(text)
+
+
+def _delayed(headers: dict[str, Any], now_ms: int) -> int:
     text = headers[DELAY_MS]
     if not (isinstance(text, str) and text.isascii() and text.isdigit() and len(text) <= 14):
         raise InvalidArgument(f"{DELAY_MS} must be milliseconds as decimal text, such as 5000")
     delay_ms = check_delay(int(text), DELAY_MS, f"use {SCHEDULE_TS} instead")
     # The clock rounds down, so one more millisecond keeps the delay from being short.
-    return now_ms + 1 + delay_ms if delay_ms else NOW, RELATIVE
+    return now_ms + 1 + delay_ms if delay_ms else NOW
