@@ -84,5 +84,5 @@ async def _finish(rest: Deferred, encode: Callable[[Response], bytes]) -> bytes:
 def _frame(key: int, header: bytes, schema: Schema, response: Response) -> bytes:
     if schema.flexible and key != _API_VERSIONS:
         header += b"\0"  # No tagged fields.
-    body = schema.write(response)
-    return INT32.pack(len(header) + len(body)) + header + body
+    pieces = [header, *schema.pieces(response)]
+    return b"".join([INT32.pack(sum(map(len, pieces))), *pieces])

@@ -15,6 +15,7 @@ import struct
 from collections.abc import Callable
 from datetime import timedelta
 from functools import cache
+from itertools import chain
 from types import NoneType, SimpleNamespace
 from typing import Any, Final, NamedTuple, TypeAlias, get_args, get_origin
 from uuid import UUID
@@ -38,7 +39,8 @@ _MS: Final = timedelta(milliseconds=1)
 
 class _Codec(NamedTuple):
     read: Callable[[Reader], Any]
-    write: Callable[[Any], bytes]
+    #: Returns pieces, so that records are not copied again at every level of nesting.
+    write: Callable[[Any], list[bytes]]
     zero: Any
 
 
@@ -48,7 +50,7 @@ class Schema:
     def __init__(self, entity: Any) -> None:
         #: Whether this version has compact lengths and tagged fields.
         self.flexible: bool = entity.__flexible__
-        self._fields: list[tuple[str, _Codec, bytes]] = []
+        self._fields: list[tuple[str, _Codec, list[bytes]]] = []
         for field in dataclasses.fields(entity):
             if "tag" not in field.metadata:
                 codec = _codec(field.type, field.metadata.get("kafka_type"), self.flexible)
@@ -65,13 +67,16 @@ class Schema:
 
     def write(self, values: Response) -> bytes:
         """Encode one message."""
-        parts = [
-            codec.write(values[name]) if name in values else default
-            for name, codec, default in self._fields
-        ]
+        return b"".join(self.pieces(values))
+
+    def pieces(self, values: Response) -> list[bytes]:
+        """Encode one message as pieces to concatenate."""
+        parts: list[bytes] = []
+        for name, codec, default in self._fields:
+            parts += codec.write(values[name]) if name in values else default
         if self.flexible:
             parts.append(b"\0")
-        return b"".join(parts)
+        return parts
 
 
 def schemas_of(key: int, version: int) -> tuple[Schema, Schema] | None:
@@ -110,7 +115,9 @@ def _length(legacy: struct.Struct, flexible: bool, nullable: bool) -> _Codec:
             raise ProtocolError(f"a field has the length {length}")
         return length
 
-    return _Codec(read, (lambda length: uvarint(length + 1)) if flexible else legacy.pack, 0)
+    return _Codec(
+        read, lambda length: [uvarint(length + 1) if flexible else legacy.pack(length)], 0
+    )
 
 
 def _array(item: _Codec, length: _Codec, nullable: bool) -> _Codec:
@@ -119,20 +126,20 @@ def _array(item: _Codec, length: _Codec, nullable: bool) -> _Codec:
             return None if nullable else ()
         return tuple([item.read(reader) for _ in reader.items(count)])
 
-    def write(values: Any) -> bytes:
+    def write(values: Any) -> list[bytes]:
         if values is None:
             return length.write(-1)
-        return b"".join([length.write(len(values)), *map(item.write, values)])
+        return [*length.write(len(values)), *chain.from_iterable(map(item.write, values))]
 
     return _Codec(read, write, ())
 
 
 def _structure(schema: Schema, nullable: bool) -> _Codec:
     if not nullable:
-        return _Codec(schema.read, schema.write, {})
+        return _Codec(schema.read, schema.pieces, {})
     return _Codec(
         lambda reader: schema.read(reader) if reader.take(1) == b"\1" else None,
-        lambda values: b"\xff" if values is None else b"\1" + schema.write(values),
+        lambda values: [b"\xff"] if values is None else [b"\1", *schema.pieces(values)],
         None,
     )
 
@@ -142,8 +149,8 @@ def _bytes(length: _Codec, nullable: bool) -> _Codec:
         size = length.read(reader)
         return None if size < 0 else reader.take(size)
 
-    def write(value: bytes | None) -> bytes:
-        return length.write(-nullable) if value is None else length.write(len(value)) + value
+    def write(value: bytes | None) -> list[bytes]:
+        return length.write(-nullable) if value is None else [*length.write(len(value)), value]
 
     return _Codec(read, write, b"")
 
@@ -158,7 +165,7 @@ def _text(raw: _Codec, nullable: bool) -> _Codec:
         except UnicodeError:
             raise ProtocolError("a string is not valid UTF-8") from None
 
-    def write(value: str | None) -> bytes:
+    def write(value: str | None) -> list[bytes]:
         return raw.write(None if value is None else value.encode())
 
     return _Codec(read, write, None if nullable else "")
@@ -166,7 +173,7 @@ def _text(raw: _Codec, nullable: bool) -> _Codec:
 
 def _number(code: str) -> _Codec:
     layout = struct.Struct(f">{code}")
-    return _Codec(lambda reader: reader.unpack(layout), layout.pack, 0)
+    return _Codec(lambda reader: reader.unpack(layout), lambda value: [layout.pack(value)], 0)
 
 
 def _duration(code: str) -> _Codec:
@@ -193,7 +200,7 @@ _FIXED: Final = {
     "datetime_i64": _Codec(_INT64.read, lambda ms: _INT64.write(-1 if ms is None else ms), None),
     "uuid": _Codec(
         lambda reader: UUID(bytes=data) if any(data := reader.take(16)) else None,
-        lambda value: bytes(16) if value is None else value.bytes,
+        lambda value: [bytes(16) if value is None else value.bytes],
         None,
     ),
 }
