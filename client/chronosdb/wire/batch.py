@@ -22,7 +22,7 @@ import sys
 from array import array
 from collections.abc import Iterable, Sequence
 from itertools import accumulate, chain, pairwise
-from operator import attrgetter
+from operator import add, attrgetter
 from typing import Final, NamedTuple
 
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
@@ -257,8 +257,8 @@ class EventBatch:
         """Byte offsets of event bodies: body `i` spans `body_ends[i]` to `body_ends[i + 1]`."""
         if self._body_ends is None:
             lengths, *others = self._body_columns
-            if others:
-                lengths = map(sum, zip(lengths, *others, strict=True))
+            for other in others:
+                lengths = map(add, lengths, other)
             self._body_ends = list(accumulate(lengths, initial=self._bodies_at))
         return self._body_ends
 

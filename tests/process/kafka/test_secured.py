@@ -58,6 +58,7 @@ def use(db, address, pki):
 
 
 @pytest.mark.slow
+@pytest.mark.filterwarnings("ignore:(read|open)_text is deprecated")  # In kafka-python.
 async def test_tokens_certificates_and_codecs(tmp_path):
     pki, address = Pki(tmp_path / "pki"), f"127.0.0.1:{free_port()}"
 

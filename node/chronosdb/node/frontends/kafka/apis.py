@@ -12,7 +12,7 @@ from chronosdb.node.frontends.kafka import (
     topic_admin,
 )
 from chronosdb.node.frontends.kafka.call import Api, Call
-from chronosdb.node.frontends.kafka.schema import API_KEYS, Request, Response
+from chronosdb.node.frontends.kafka.schema import API_KEYS, ErrorCode, Request, Response
 
 
 def declare_apis() -> dict[int, Api]:
@@ -39,6 +39,8 @@ def declare_apis() -> dict[int, Api]:
         Api("sync_group", 0, 5, groups.sync_group),
         Api("heartbeat", 0, 4, groups.heartbeat),
         Api("leave_group", 0, 5, groups.leave_group),
+        # Listed in order to be refused: otherwise librdkafka waits without reporting an error.
+        Api("consumer_group_heartbeat", 0, 1, _classic_groups_only),
         Api("offset_commit", 2, 8, group_offsets.offset_commit),
         Api("offset_fetch", 1, 8, group_offsets.offset_fetch),
         Api("offset_delete", 0, 0, group_offsets.offset_delete),
@@ -63,3 +65,8 @@ async def _sasl_handshake(call: Call, request: Request) -> Response:
 
 async def _sasl_authenticate(call: Call, request: Request) -> Response:
     return await call.login.authenticate(request.auth_bytes)
+
+
+async def _classic_groups_only(_call: Call, _request: Request) -> Response:
+    message = "ChronosDB supports only the classic group protocol; set group.protocol=classic"
+    return {"error_code": ErrorCode.unsupported_version, "error_message": message}
