@@ -27,7 +27,7 @@ def main(servers, strategy, doomed=""):
             # Shorter than the defaults, to keep the test short.
             "session.timeout.ms": 4000,
             "heartbeat.interval.ms": 300,
-            "auto.commit.interval.ms": 200,
+            "auto.commit.interval.ms": 1000,
         }
     )
     consumer.subscribe(["t"], on_revoke=on_revoke)
