@@ -73,9 +73,12 @@ class Outbox:
                 await self._filled.wait()
                 continue
             data = b"".join(self._take())
-            self._sending = True
-            await self._stream.send_all(data)
-            self._sending = False
+            # The last write usually fits into the socket's buffer, and then need not yield.
+            sent = 0 if self._frames else self._stream.send_now(data)
+            if sent < len(data):
+                self._sending = True
+                await self._stream.send_all(memoryview(data)[sent:])
+                self._sending = False
             was_full = not self.has_capacity
             self._nbytes -= len(data)
             on_sent(was_full and self.has_capacity)
