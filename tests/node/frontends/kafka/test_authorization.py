@@ -14,6 +14,7 @@ APIS = {api.name: api for api in declare_apis().values()}
 BEFORE_LOGIN = {"api_versions", "sasl_handshake", "sasl_authenticate"}
 #: These reveal only addresses, issue a random id, or return a filtered list.
 ANY_USER = {"describe_cluster", "find_coordinator", "init_producer_id", "list_groups"}
+ALWAYS_REFUSED = {"consumer_group_heartbeat"}
 
 ANY_VERB = "publish consume read change administer describe operate"
 #: Partition 0 of topic "t", in the field names of all APIs.
@@ -61,7 +62,7 @@ async def active_group(clock):
 
 
 def test_every_api_has_a_row():
-    assert BEFORE_LOGIN | ANY_USER | REQUESTS.keys() == APIS.keys()
+    assert BEFORE_LOGIN | ANY_USER | ALWAYS_REFUSED | REQUESTS.keys() == APIS.keys()
 
 
 async def test_a_request_before_the_login_closes_the_connection(clock):
