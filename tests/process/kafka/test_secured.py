@@ -29,7 +29,8 @@ def use(db, address, pki):
     import kafka  # noqa: PLC0415 - slow to import
 
     db.create_topic("t")
-    token = db.auth.create_user("app", ["publish:t", "read:t"], certificate="app").token
+    token = db.auth.create_user("app", ["publish:t"]).token
+    db.auth.create_user("reader", ["read:t"], certificate="reader")
     tls = {"bootstrap.servers": address, "ssl.ca.location": pki.ca, "message.timeout.ms": 30_000}
     sasl = tls | {
         "security.protocol": "SASL_SSL",
@@ -50,7 +51,7 @@ def use(db, address, pki):
         auto_offset_reset="earliest",
         consumer_timeout_ms=30_000,
         security_protocol="SSL",
-        ssl_context=pki.client("app"),
+        ssl_context=pki.client("reader"),
     )
     with closing(consumer):
         values = [next(consumer).value for _ in range(5)]

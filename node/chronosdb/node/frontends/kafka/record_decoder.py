@@ -46,6 +46,7 @@ from chronosdb.wire.times import parse_time_ms
 _CODEC_BITS: Final = 0x07
 #: The attributes of transactional batches and of transaction markers.
 _TRANSACTION_BITS: Final = 0x30
+_RECORD_BYTES_MIN: Final = 7
 _MAGIC_AT: Final = 16
 #: The input that one step decodes, which bounds how long timers wait for the event loop.
 _STEP_BYTES: Final = 128 * 1024
@@ -91,7 +92,10 @@ def open_batch(data: bytes, limit: int) -> tuple[BatchHeader, bytes]:
     if header.records < 1 or unnumbered:
         raise KafkaError(ErrorCode.invalid_record, "the batch has no records or no sequence number")
     records, codec = data[PREFIX.size + HEADER.size :], header.attributes & _CODEC_BITS
-    return header, decompress(codec, records, limit) if codec else records
+    records = decompress(codec, records, limit) if codec else records
+    if header.records * _RECORD_BYTES_MIN > len(records):
+        raise KafkaError(ErrorCode.invalid_record, "the batch has fewer records than it declares")
+    return header, records
 
 
 class RecordDecoder:
