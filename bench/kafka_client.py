@@ -22,6 +22,7 @@ async def publish(address: str, load: Load) -> Counted:
             "bootstrap.servers": address,
             "enable.idempotence": True,
             "batch.num.messages": load.batch,
+            "linger.ms": 100,  # Batches fill up, and so match those of the native client.
             "delivery.report.only.error": True,
             "on_delivery": lambda error, _: errors.append(error),
         }

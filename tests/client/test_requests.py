@@ -155,10 +155,11 @@ async def test_get_finds_an_event_whose_key_is_not_given() -> None:
 
 
 @both_backends
-async def test_get_does_not_look_beyond_the_partition_of_the_key() -> None:
+async def test_get_ignores_other_keys_in_other_partitions() -> None:
     async with node_and_client(partitions=8) as (node, db):
+        await db.publish("orders", b"", message_id="id", key=b"j")
         assert await db.get("orders", "id", key=b"k") is None
-        assert len(node.got(m.Get)) == 1
+        assert len(node.got(m.Get)) == 8
 
 
 @both_backends

@@ -142,6 +142,6 @@ async def test_listing_pending_events_bounds_read_ahead_across_partitions(
         await db.publish_many("t", [large] * 400)
         held: list[int] = []
         async for _ in db.pending("t"):
-            held.append(0 if held else sum(isinstance(o, StoredEvent) for o in gc.get_objects()))
+            held.append(0 if held else sum(type(o) is StoredEvent for o in gc.get_objects()))
         assert len(held) == 400
         assert 60 <= held[0] <= 64 * 3

@@ -37,11 +37,10 @@ class FiredEvents(NamedTuple):
 
 
 class FiredLog:
-    """Read access to one partition for one request. Raises NotLeader if the lease has expired."""
+    """Read access to one partition for one request. Raises NotLeader if it is stopping."""
 
     def __init__(self, topic: TopicInfo, partition: Partition) -> None:
-        # A deposed leader's end may be stale, and a reader beyond it would reset its position.
-        if partition.stopping or not partition.dispatcher.may_send():
+        if partition.stopping:
             raise NotLeader(f"this node no longer leads that partition of {topic.name!r}")
         self.topic = topic
         self._partition = partition
