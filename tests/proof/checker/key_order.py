@@ -24,12 +24,15 @@ def check_key_order(case: Case, rows: Rows, verdict: Verdict) -> None:
     if log is None:
         return
     slack_ms = case.tables.slack_ms()
-    for life in log.lives.get(int(rows["group"][0]), []):
+    for resets, life in enumerate(log.lives.get(int(rows["group"][0]), [])):
+        # Deliveries continue from the old cursor while a reset is being written. The first SETTLE
+        # record after the reset shows that it has taken effect.
+        since_ms = life.settled.ts.min(initial=life.until_ts) if resets else life.ts
         own = rows.where(
             (rows["key"] != NONE)
             & (rows["position"] >= max(life.start, log.first_position))
             & (rows["position"] < log.end_position)
-            & (rows["sent_ms"] > life.ts + slack_ms)
+            & (rows["sent_ms"] - slack_ms > since_ms)
             & (rows["sent_ms"] + slack_ms < life.until_ts)
         )
         verdict.judge("I6", "keyed deliveries", len(own))
