@@ -33,8 +33,9 @@ async def publish(address: str, load: Load) -> Counted:
     watch = Stopwatch()
     for start in range(0, load.count, load.batch):
         numbers = range(start, min(start + load.batch, load.count))
-        while len(producer) > load.batch * load.callers:
-            producer.poll(0)  # With a short timeout, librdkafka would spin.
+        # An idempotent librdkafka has five batches in flight, and burns CPU while a sixth waits.
+        while len(producer) > 4 * load.batch:
+            producer.poll(0)
             await anyio.sleep(0.002)
         for number, due_ms in zip(numbers, load.dues(numbers), strict=True):
             headers = [("chronos-schedule-ts", b"%d" % due_ms)]

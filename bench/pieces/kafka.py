@@ -31,7 +31,7 @@ class _Side:
         return self.lab.run(self.publish, load)
 
 
-def piece(events: int = 500_000, seconds: float = 5.0, rate: int = 5000) -> Piece:
+def piece(events: int = 400_000, seconds: float = 4.0, rate: int = 5000) -> Piece:
     """Build three cases, each of which measures both clients."""
     measures = {
         "scheduled publish, events/s": partial(_publish, events),
