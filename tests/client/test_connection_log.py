@@ -10,7 +10,9 @@ from tests.client.virtual_time import both_backends
 
 
 @both_backends
-async def test_an_outage_is_logged_once_and_closing_is_not(caplog: pytest.LogCaptureFixture) -> None:
+async def test_an_outage_is_logged_once_and_closing_is_not(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     caplog.set_level("INFO", "chronosdb.client")
     async with node_and_client() as (node, db):
         node.down = True
