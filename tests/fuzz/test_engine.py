@@ -12,6 +12,7 @@ from chronosdb.wal import codec, segment_reader
 from chronosdb.wal.crc import crc32c
 from chronosdb.wal.record import Record
 from chronosdb.wire import EventBatch
+from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.frames import FrameDecoder
 from tests.fuzz.engine import Fuzzer, Hang, replay
 from tests.fuzz.target import Target
@@ -47,10 +48,10 @@ def test_coverage_guidance_finds_a_bug_that_random_inputs_miss() -> None:
     assert runs_until_found(Fuzzer(GUARDED, 1, is_ours=lambda _: False), 30_000) is None
 
 
-def reserving(self: FrameDecoder, length: int) -> int:
-    """Bug: allocate the announced frame length before validating it."""
+def reserving(self: FrameDecoder, length: int) -> ProtocolError:
+    """Bug: allocate the announced frame length before rejecting it."""
     bytearray(min(length, 1 << 22))
-    return CHECKED(self, length)
+    return LENGTH_ERROR(self, length)
 
 
 def trusting(header: bytes, body: bytes, lsn: int) -> Record:
@@ -71,7 +72,7 @@ def unordered(self: EventBatch, indices: Sequence[int]) -> EventBatch:
     return SELECT(self, sorted(indices))
 
 
-CHECKED, NEXT_FRAME = FrameDecoder._checked, FrameDecoder.next_frame
+LENGTH_ERROR, NEXT_FRAME = FrameDecoder._length_error, FrameDecoder.next_frame
 DECODE, SELECT = codec.decode, EventBatch.select
 
 
@@ -79,7 +80,7 @@ DECODE, SELECT = codec.decode, EventBatch.select
 @pytest.mark.parametrize(
     ("name", "place", "attribute", "bug"),
     [
-        ("frames", FrameDecoder, "_checked", reserving),
+        ("frames", FrameDecoder, "_length_error", reserving),
         ("session", FrameDecoder, "next_frame", forgetful),
         ("batch", EventBatch, "select", unordered),
         ("log", segment_reader, "decode", trusting),

@@ -25,6 +25,7 @@ VOLATILE: Final = re.compile(
     | \b[\d.]+\ [KMGT]?i?B\b        # sizes
     | \b[0-9a-f]{8,}\b | \d{3,}     # random names, log positions
     | \d+(?=\ valid\ records)       # how records were grouped
+    | (?<=already\ stored,\ )\w+    # a duplicate's state: a slow machine finds it fired
     """,
     re.VERBOSE,
 )
