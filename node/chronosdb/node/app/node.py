@@ -323,7 +323,7 @@ class Node:
             mode.administration(),
             Exporter(identity.cluster_id, metadata, broker, env.threads),
             accounts,
-            ScheduleOwners(metadata, broker, schedules, accounts),
+            ScheduleOwners(metadata, schedules, accounts),
             RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
         )
 

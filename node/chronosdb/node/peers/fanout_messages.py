@@ -275,6 +275,20 @@ class OffsetsReply(Message, frozen=True, array_like=True, tag=272):
     offsets: Offsets
 
 
+class ScheduleCaller(Struct, frozen=True, array_like=True):
+    """A user, and the schedule's topic for which it was authorized (None: no such schedule)."""
+
+    user: Name
+    topic: Name | None
+
+
+class ChangeScheduleAs(Message, frozen=True, array_like=True, tag=280):
+    """Forward a user's change of a schedule to the Raft leader. Response: as for `change`."""
+
+    caller: ScheduleCaller
+    change: m.PutSchedule | m.PauseSchedule | m.DeleteSchedule
+
+
 PeerRequest: TypeAlias = (
     m.Publish
     | m.Get  # Needs feature level 1.
@@ -284,6 +298,7 @@ PeerRequest: TypeAlias = (
     | m.PutSchedule
     | m.PauseSchedule
     | m.DeleteSchedule
+    | ChangeScheduleAs  # Needs feature level 1.
     | PublishOccurrence
     | ListGroupParts
     | LockGroup

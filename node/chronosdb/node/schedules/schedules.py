@@ -6,7 +6,7 @@ from collections import deque
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar, cast
 
 import trio
 
@@ -14,7 +14,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.peers.fanout_messages import NO_REQUEST, ChangeScheduleAs, ScheduleCaller
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.schedules.defaults import complete_spec, complete_timetable
 from chronosdb.node.schedules.leadership import SchedulerLeadership
@@ -33,8 +33,10 @@ from chronosdb.raft import (
     DeleteSchedule,
     FeatureLevel,
     PauseSchedule,
+    PutOwnedSchedule,
     PutSchedule,
     Result,
+    ResumeOwnedSchedule,
     ResumeSchedule,
     ScheduleInfo,
 )
@@ -54,10 +56,15 @@ _RETRY_S: Final = 0.1
 _RECENT_MS: Final = 60_000
 
 A = TypeVar("A", bound=m.Message)
+_Request: TypeAlias = m.PutSchedule | m.PauseSchedule | m.DeleteSchedule
 
 
 class Schedules:
-    """Schedule administration. A change completes even if its client disconnects."""
+    """Schedule administration. A change completes even if its client disconnects.
+
+    A change with a `caller` raises Overloaded if the schedule's topic is not the authorized one.
+    Defining or resuming a schedule makes the caller its owner, in the same metadata command.
+    """
 
     def __init__(
         self,
@@ -81,14 +88,20 @@ class Schedules:
         self.scheduler = Scheduler(env, metadata, broker, leadership, fanout)
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
         self.scheduler.on_elected = self._finish_changes
-        fanout.serve(m.PutSchedule, self._serve_put)
-        fanout.serve(m.PauseSchedule, self._serve_pause)
-        fanout.serve(m.DeleteSchedule, self._serve_delete)
+        for kind in (m.PutSchedule, m.PauseSchedule, m.DeleteSchedule):
+            fanout.serve(kind, lambda _peer, request: self._serve(request, None))
+        fanout.serve(ChangeScheduleAs, lambda _peer, one: self._serve(one.change, one.caller))
 
     async def put(
-        self, name: str, spec: m.ScheduleSpec, *, paused: bool, resume: bool = False
-    ) -> tuple[m.Schedule, bool]:
-        """Create or replace a schedule; return it and whether it was created.
+        self,
+        name: str,
+        spec: m.ScheduleSpec,
+        *,
+        paused: bool,
+        resume: bool,
+        caller: ScheduleCaller | None,
+    ) -> m.ScheduleReply:
+        """Create or replace a schedule.
 
         An identical existing schedule continues unchanged.
 
@@ -99,26 +112,17 @@ class Schedules:
         """
         if self._metadata.view.feature_level < FeatureLevel.V1:
             spec = self._complete(name, spec)  # An older Raft leader would reject the defaults.
-        forwarded = await self._forward(
-            m.PutSchedule(NO_REQUEST, name, spec, paused, resume), m.ScheduleReply
-        )
-        if forwarded is not None:
-            return forwarded.schedule, forwarded.created
-        return await self._broker.run_shielded(
-            partial(self._put, name, spec, paused=paused, resume=resume)
-        )
+        request = m.PutSchedule(NO_REQUEST, name, spec, paused, resume)
+        return await self._on_leader(request, caller, m.ScheduleReply)
 
-    async def pause(self, name: str, *, paused: bool) -> m.Schedule:
+    async def pause(self, name: str, *, paused: bool, caller: ScheduleCaller | None) -> m.Schedule:
         """Pause a schedule, or resume it from now on; raise NotFound if it does not exist."""
-        forwarded = await self._forward(m.PauseSchedule(NO_REQUEST, name, paused), m.ScheduleReply)
-        if forwarded is not None:
-            return forwarded.schedule
-        return await self._broker.run_shielded(partial(self._pause, name, paused=paused))
+        request = m.PauseSchedule(NO_REQUEST, name, paused)
+        return (await self._on_leader(request, caller, m.ScheduleReply)).schedule
 
-    async def delete(self, name: str) -> None:
+    async def delete(self, name: str, caller: ScheduleCaller | None) -> None:
         """Delete a schedule and cancel its pending events; raise NotFound if it does not exist."""
-        if await self._forward(m.DeleteSchedule(NO_REQUEST, name), m.Done) is None:
-            await self._broker.run_shielded(partial(self._delete, name))
+        await self._on_leader(m.DeleteSchedule(NO_REQUEST, name), caller, m.Done)
 
     async def get(self, name: str) -> m.Schedule:
         """Return a schedule, or raise NotFound."""
@@ -148,29 +152,39 @@ class Schedules:
         # Use a thread: searching a rule that rarely occurs is slow.
         return await self._env.threads.run(list, islice(found, count))
 
-    async def _put(
-        self, name: str, spec: m.ScheduleSpec, *, paused: bool, resume: bool = False
-    ) -> tuple[m.Schedule, bool]:
+    async def _put(self, request: m.PutSchedule, caller: ScheduleCaller | None) -> m.ScheduleReply:
+        name, spec, paused = request.name, request.spec, request.paused
         catch_up_of(spec)
         await self._broker.lookup(partial(self._check_lead, spec))
         await self._check_occurs(name, self._complete(name, spec))
         async with self.scheduler.change():
+            self._check_topic(name, caller)
             now_ms = self._env.clock.now_ms()
             definition = encode_spec(self._complete(name, spec))
             known = self._metadata.view.schedules.get(name)
             if known is not None and known.paused:
                 # Stay paused: applications put their schedules at every start.
-                paused |= not resume or known.matches(spec.topic, definition, paused=True)
+                paused |= not request.resume or known.matches(spec.topic, definition, paused=True)
             if known is not None and not known.matches(spec.topic, definition, paused=paused):
                 await self.scheduler.publish_overdue(name, now_ms)
             command = PutSchedule(name, spec.topic, definition, paused, now_ms)
+            if caller is not None:
+                command = PutOwnedSchedule(
+                    name, spec.topic, definition, paused, now_ms, caller.user
+                )
             created = (await self._change(command)).created
             self.scheduler.refresh()
             await self._cancel_replaced(name)
             if paused:
                 await self._cancel_delayed(name, now_ms)
         self.scheduler.wake()
-        return self._describe(self._info(name)), created
+        return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)), created)
+
+    def _check_topic(self, name: str, caller: ScheduleCaller | None) -> None:
+        """Refuse a change that was authorized against outdated metadata; a retry is checked anew."""
+        known = self._metadata.view.schedules.get(name)
+        if caller is not None and known is not None and known.topic != caller.topic:
+            raise Overloaded(f"schedule {name!r} changed during the request; try again")
 
     def _complete(self, name: str, spec: m.ScheduleSpec) -> m.ScheduleSpec:
         return complete_spec(
@@ -253,27 +267,37 @@ class Schedules:
                 await self._cancel_events(before, now_ms)
             self._delayed.remove(replaced)
 
-    async def _pause(self, name: str, *, paused: bool) -> m.Schedule:
+    async def _pause(
+        self, request: m.PauseSchedule, caller: ScheduleCaller | None
+    ) -> m.ScheduleReply:
+        name = request.name
         async with self.scheduler.change():
+            self._check_topic(name, caller)
             now_ms = self._env.clock.now_ms()
-            if paused:
+            if request.paused:
                 # Pausing must work even when the partitions reject publishes.
                 with suppress(ChronosError):
                     await self.scheduler.publish_overdue(name, now_ms)
                 await self._pause_and_cancel(name, now_ms)
             else:
-                await self._change(ResumeSchedule(name, now_ms))
+                await self._change(
+                    ResumeSchedule(name, now_ms)
+                    if caller is None
+                    else ResumeOwnedSchedule(name, now_ms, caller.user)
+                )
                 # The pause may have failed to cancel some events.
                 self.scheduler.refresh()
                 await self._cancel_replaced(name)
         self.scheduler.wake()
-        return self._describe(self._info(name))
+        return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)))
 
-    async def _delete(self, name: str) -> None:
+    async def _delete(self, name: str, caller: ScheduleCaller | None) -> m.Done:
         async with self.scheduler.change():
+            self._check_topic(name, caller)
             # Delete last, so that a retry can still find the events to cancel.
             await self._pause_and_cancel(name, self._env.clock.now_ms())
             await self._change(DeleteSchedule(name))
+        return m.Done(NO_REQUEST)
 
     async def _pause_and_cancel(self, name: str, now_ms: int) -> None:
         """Pause a schedule and cancel its pending events.
@@ -321,38 +345,33 @@ class Schedules:
         fired = takewhile(lambda occurrence: outcomes[occurrence] == "already_fired", upcoming)
         return max(fired, default=now_ms)
 
-    async def _forward(self, message: m.Message, response: type[A]) -> A | None:
-        """Forward a schedule change to the Raft leader; return None if this node is the leader.
+    async def _on_leader(
+        self, request: _Request, caller: ScheduleCaller | None, response: type[A]
+    ) -> A:
+        """Make a change on the Raft leader, which may be this node.
 
         Raises:
             Overloaded: there is no Raft leader.
-            ChronosError: the forwarded request failed.
+            ChronosError: the change failed.
         """
-        if self._fanout.standalone:
-            return None
         leader = self._metadata.leader
+        if self._fanout.standalone or leader == self._fanout.me:
+            return cast("A", await self._serve(request, caller))
         if leader is None:
             raise Overloaded("the cluster has no metadata leader now; try again")
-        if leader == self._fanout.me:
-            return None
+        message = request if caller is None else ChangeScheduleAs(caller, request)
         reply = await self._fanout.request(leader, message, response, within_ms=_FORWARD_TIMEOUT_MS)
         # Make the change visible to the client's next read on this node.
         await self._metadata.read()
         return reply
 
-    async def _serve_put(self, _peer: str, message: m.PutSchedule) -> m.ScheduleReply:
-        work = partial(
-            self._put, message.name, message.spec, paused=message.paused, resume=message.resume
-        )
-        return m.ScheduleReply(NO_REQUEST, *await self._broker.run_shielded(work))
-
-    async def _serve_pause(self, _peer: str, message: m.PauseSchedule) -> m.ScheduleReply:
-        work = partial(self._pause, message.name, paused=message.paused)
-        return m.ScheduleReply(NO_REQUEST, await self._broker.run_shielded(work))
-
-    async def _serve_delete(self, _peer: str, message: m.DeleteSchedule) -> m.Done:
-        await self._broker.run_shielded(partial(self._delete, message.name))
-        return m.Done(NO_REQUEST)
+    async def _serve(self, request: _Request, caller: ScheduleCaller | None) -> m.Message:
+        match request:
+            case m.PutSchedule():
+                return await self._broker.run_shielded(partial(self._put, request, caller))
+            case m.PauseSchedule():
+                return await self._broker.run_shielded(partial(self._pause, request, caller))
+        return await self._broker.run_shielded(partial(self._delete, request.name, caller))
 
     async def _change(self, command: Command) -> Result:
         """Commit a metadata command, failing unless this node is the Raft leader.

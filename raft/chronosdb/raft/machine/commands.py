@@ -264,10 +264,16 @@ class AdvanceSchedules:
 
 
 @dataclass(frozen=True, slots=True)
-class SetScheduleOwner:
-    """Record the user on whose behalf a schedule publishes, until it is replaced or resumed."""
+class PutOwnedSchedule(PutSchedule):
+    """A `PutSchedule` that also records the user on whose behalf the schedule publishes."""
 
-    name: str
+    owner: str
+
+
+@dataclass(frozen=True, slots=True)
+class ResumeOwnedSchedule(ResumeSchedule):
+    """A `ResumeSchedule` that also records the user on whose behalf the schedule publishes."""
+
     owner: str
 
 
@@ -294,7 +300,8 @@ ScheduleCommand: TypeAlias = (
     | ResumeSchedule
     | DeleteSchedule
     | AdvanceSchedules
-    | SetScheduleOwner
+    | PutOwnedSchedule
+    | ResumeOwnedSchedule
 )
 NodeCommand: TypeAlias = (
     RegisterNode | RegisterIncarnation | AdmitNode | EnrollNode | SetNodeState | RemoveNode

@@ -29,7 +29,8 @@ LEVEL_SETTING: Final = "feature_level"
 
 #: Commands added after `BASE`.
 COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
-    commands.SetScheduleOwner: FeatureLevel.V1,
+    commands.PutOwnedSchedule: FeatureLevel.V1,
+    commands.ResumeOwnedSchedule: FeatureLevel.V1,
     commands.SwapAccount: FeatureLevel.V1,
     commands.UpdateTopic: FeatureLevel.V1,
 }

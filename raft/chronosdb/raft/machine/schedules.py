@@ -16,10 +16,11 @@ from chronosdb.raft.machine.commands import (
     AdvanceSchedules,
     DeleteSchedule,
     PauseSchedule,
+    PutOwnedSchedule,
     PutSchedule,
+    ResumeOwnedSchedule,
     ResumeSchedule,
     ScheduleCommand,
-    SetScheduleOwner,
 )
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
@@ -46,6 +47,8 @@ class Schedules:
     def apply(self, command: ScheduleCommand, index: int) -> Result:
         """Apply the schedule command at log `index`."""
         match command:
+            case PutOwnedSchedule() | ResumeOwnedSchedule():
+                return self._start_owned(command, index)
             case PutSchedule():
                 return self._put(command, index)
             case PauseSchedule():
@@ -56,8 +59,6 @@ class Schedules:
                 return self._delete(command)
             case AdvanceSchedules():
                 return self._advance(command)
-            case SetScheduleOwner():
-                return self._set_owner(command)
         assert_never(command)
 
     def delete_of_topic(self, topic: str) -> None:
@@ -98,15 +99,13 @@ class Schedules:
         self._keep(replace(known, paused=False, generation=index, done_ms=c.now_ms, owner=""))
         return Result(Status.OK, id=index)
 
-    def _set_owner(self, c: SetScheduleOwner) -> Result:
-        known = self._schedules.get(c.name)
-        if known is None:
-            return _missing(c.name)
+    def _start_owned(self, c: PutOwnedSchedule | ResumeOwnedSchedule, index: int) -> Result:
         if problem := name_problem("user", c.owner):
             return Result(Status.INVALID, problem)
-        if known.owner != c.owner:
+        result = self._put(c, index) if isinstance(c, PutSchedule) else self._resume(c, index)
+        if result.status is Status.OK and (known := self._schedules[c.name]).owner != c.owner:
             self._keep(replace(known, owner=c.owner))
-        return Result(Status.OK, id=known.generation)
+        return result
 
     def _delete(self, c: DeleteSchedule) -> Result:
         known = self._schedules.pop(c.name, None)

@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -12,27 +11,22 @@ from chronosdb.node.api.access import ANONYMOUS, Action, Principal
 from chronosdb.node.api.auth import audit
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.grants import ADMIN, Grant
-from chronosdb.node.broker.broker import Broker
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers.fanout_messages import ScheduleCaller
 from chronosdb.node.schedules.schedules import Schedules
-from chronosdb.raft import FeatureLevel, SetScheduleOwner
+from chronosdb.raft import FeatureLevel
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 
 logger = logging.getLogger(__name__)
-
-T = TypeVar("T")
 
 _CHECK_S: Final = 0.5
 
 
 class ScheduleOwners:
-    """Records each schedule's owner, and pauses the schedule if the owner may no longer publish."""
+    """Ties requests to the topic of their schedule, and pauses the schedules of revoked owners."""
 
-    def __init__(
-        self, metadata: Metadata, broker: Broker, schedules: Schedules, accounts: Accounts
-    ) -> None:
+    def __init__(self, metadata: Metadata, schedules: Schedules, accounts: Accounts) -> None:
         self._metadata = metadata
-        self._broker = broker
         self._schedules = schedules
         self._accounts = accounts
 
@@ -41,31 +35,23 @@ class ScheduleOwners:
         info = self._metadata.view.schedules.get(name)
         return None if info is None else info.topic
 
-    async def confirm(self, principal: Principal, name: str, *, creating: bool = False) -> None:
-        """Check that a request was authorized against the schedule's latest topic.
+    def caller(self, principal: Principal, name: str) -> ScheduleCaller | None:
+        """Return what a change was just authorized for. Call this before any await.
 
-        Call this before any other await, because this node's metadata may have been stale.
+        Before feature level 1 there are no users but `admin`, which may change every schedule.
         """
-        if principal is ANONYMOUS:
-            return
-        authorized = self.topic_of(name)
-        await self._metadata.read()
-        if self.topic_of(name) != authorized:
-            raise Overloaded(f"schedule {name!r} changed during the request; try again")
-        if authorized is None and not creating:
-            raise NotFound(f"there is no schedule {name!r}")
-
-    async def start(self, principal: Principal, name: str, change: Callable[[], Awaitable[T]]) -> T:
-        """Define or resume a schedule with `change`, and make the principal its owner."""
         if principal is ANONYMOUS or self._metadata.view.feature_level < FeatureLevel.V1:
-            return await change()
+            return None
+        return ScheduleCaller(principal.name, self.topic_of(name))
 
-        async def change_and_own() -> T:
-            result = await change()
-            await self._metadata.submit(SetScheduleOwner(name, principal.name))
-            return result
-
-        return await self._broker.run_shielded(change_and_own)
+    async def require_known(self, principal: Principal, name: str) -> None:
+        """Refuse to read a schedule that this node did not know when it authorized the request."""
+        if principal is ANONYMOUS or self.topic_of(name) is not None:
+            return
+        await self._metadata.read()
+        if self.topic_of(name) is not None:
+            raise Overloaded(f"schedule {name!r} changed during the request; try again")
+        raise NotFound(f"there is no schedule {name!r}")
 
     async def run(self) -> None:
         """On the Raft leader, pause the schedules of revoked owners until cancelled."""
@@ -91,7 +77,7 @@ class ScheduleOwners:
 
     async def _pause(self, name: str, owner: str) -> None:
         try:
-            await self._schedules.pause(name, paused=True)
+            await self._schedules.pause(name, paused=True, caller=None)
         except ChronosError as error:
             logger.warning("cannot pause schedule %s of revoked user %s: %s", name, owner, error)
         else:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import trio
 
 from chronosdb.node.api.access import (
@@ -50,16 +48,15 @@ class ScheduleOperations(BaseSession):
         self, name: str, *, spec: m.ScheduleSpec, paused: bool = False, resume: bool = False
     ) -> m.ScheduleReply:
         """Create or replace a schedule. A paused one stays paused unless `resume` is true."""
-        owners = self._backend.schedule_owners
-        await owners.confirm(self.principal, name, creating=True)
-        put = partial(self._backend.schedules.put, name, spec, paused=paused, resume=resume)
-        schedule, created = await owners.start(self.principal, name, put)
-        return m.ScheduleReply(NO_REQUEST, schedule, created)
+        caller = self._backend.schedule_owners.caller(self.principal, name)
+        return await self._backend.schedules.put(
+            name, spec, paused=paused, resume=resume, caller=caller
+        )
 
     @operation(Action.READ, _schedule, m.GetSchedule)
     async def get_schedule(self, name: str) -> m.Schedule:
         """Return a schedule, including its payload."""
-        await self._require_schedule(name)
+        await self._backend.schedule_owners.require_known(self.principal, name)
         return await self._backend.schedules.get(name)
 
     @operation(Action.READ, on_session, m.ListSchedules)
@@ -80,16 +77,14 @@ class ScheduleOperations(BaseSession):
     @operation(Action.ADMINISTER, _schedule, m.PauseSchedule, also=_publish_if_resumed)
     async def pause_schedule(self, name: str, *, paused: bool) -> m.Schedule:
         """Pause or resume a schedule."""
-        owners = self._backend.schedule_owners
-        await owners.confirm(self.principal, name)
-        change = partial(self._backend.schedules.pause, name, paused=paused)
-        return await (change() if paused else owners.start(self.principal, name, change))
+        caller = self._backend.schedule_owners.caller(self.principal, name)
+        return await self._backend.schedules.pause(name, paused=paused, caller=caller)
 
     @operation(Action.ADMINISTER, _schedule, m.DeleteSchedule)
     async def delete_schedule(self, name: str) -> None:
         """Delete a schedule and cancel its pending events."""
-        await self._backend.schedule_owners.confirm(self.principal, name)
-        await self._backend.schedules.delete(name)
+        caller = self._backend.schedule_owners.caller(self.principal, name)
+        await self._backend.schedules.delete(name, caller)
 
     @operation(Action.DESCRIBE, _previewed, m.PreviewSchedule)
     async def preview_schedule(
@@ -97,10 +92,5 @@ class ScheduleOperations(BaseSession):
     ) -> list[int]:
         """Return the next occurrence times of a stored schedule or an unsaved recurrence rule."""
         if isinstance(what, str):
-            await self._require_schedule(what)
+            await self._backend.schedule_owners.require_known(self.principal, what)
         return await self._backend.schedules.preview(what, after_ms, count)
-
-    async def _require_schedule(self, name: str) -> None:
-        """Refuse to read a schedule that was unknown to this node when it checked the request."""
-        if self._backend.schedule_owners.topic_of(name) is None:
-            await self._backend.schedule_owners.confirm(self.principal, name)
