@@ -64,12 +64,12 @@ def server_context(ca: str, cert: str, key: str) -> ssl.SSLContext:
     return context
 
 
-def pinned_context(certificate: bytes) -> ssl.SSLContext:
-    """Build a client's context that trusts one DER certificate, whatever its names or dates."""
+def pinned_context(*certificates: bytes) -> ssl.SSLContext:
+    """Build a client's context that trusts given DER certificates, whatever their names or dates."""
     context = _context(ssl.PROTOCOL_TLS_CLIENT, "", "", "")
     context.check_hostname = False
     context.verify_flags |= _NO_CHECK_TIME
-    context.load_verify_locations(cadata=certificate)
+    context.load_verify_locations(cadata=b"".join(certificates))
     return context
 
 

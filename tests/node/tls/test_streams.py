@@ -125,6 +125,22 @@ async def test_an_untrusted_peer_is_not_retried_in_plaintext(pki, other_pki, wor
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.parametrize("first", ["worker", "supervisor"])
+async def test_workers_stay_reachable_whichever_process_reloads_first(pki, nursery, first) -> None:
+    async def serve(stream) -> None:
+        with suppress(trio.BrokenResourceError):
+            await stream.send_all(b"hello")
+
+    processes = {"worker": node_tls(pki), "supervisor": node_tls(pki)}
+    listeners = await TcpNetwork().listen("127.0.0.1", 0)
+    nursery.start_soon(trio.serve_listeners, serve, processes["worker"].wrap(listeners))
+    pki.renew()
+    await processes[first].files.reload()
+    network = processes["supervisor"].network(workers=True)
+    async with await network.open_stream(*split_address(listeners[0].address)) as stream:
+        assert await read(stream, 5) == b"hello"
+
+
 async def test_a_peer_without_tls_is_refused(pki, nursery) -> None:
     [listener] = await TcpNetwork().listen("127.0.0.1", 0)
     nursery.start_soon(trio.serve_listeners, trio.aclose_forcefully, [listener])

@@ -27,10 +27,11 @@ class Loaded:
     """The contexts built from one version of the files, and the certificate's validity."""
 
     digest: bytes
+    leaf: bytes
     server: ssl.SSLContext
     #: For connecting to other nodes.
     peers: ssl.SSLContext
-    #: For connecting to workers. They share this certificate, which need not name loopback.
+    #: For connecting to workers, which have this certificate or still the one before it.
     workers: ssl.SSLContext
     starts_ms: int
     expires_ms: int
@@ -55,6 +56,7 @@ class TlsFiles:
         self.cert, self._key, self._ca = config.tls_cert, config.tls_key, config.tls_ca
         #: Why the files on disk are not in use, or "".
         self.reload_error = ""
+        self._reloading = trio.Lock()
         try:
             self.current = self._newest = self._load(None)
         except InvalidArgument as error:
@@ -67,6 +69,16 @@ class TlsFiles:
         """Use changed files for new connections, until cancelled."""
         while True:
             await trio.sleep(_POLL_S)
+            await self.reload()
+
+    @property
+    def workers(self) -> ssl.SSLContext:
+        """The context for connecting to workers. A restarted one has even a rejected certificate."""
+        return self._newest.workers
+
+    async def reload(self) -> None:
+        """Check the files now."""
+        async with self._reloading:
             error = await self._reload()
             if error and error != self.reload_error:
                 logger.warning("keeping the previous TLS certificate: %s", error)
@@ -98,9 +110,10 @@ class TlsFiles:
         except ValueError:
             raise InvalidArgument(f"{self.cert} is not a certificate in PEM format") from None
         server = server_context(self._ca, self.cert, self._key)
-        peers, workers = client_context(self._ca), pinned_context(leaf)
+        peers = client_context(self._ca)
+        workers = pinned_context(leaf, leaf if previous is None else self.current.leaf)
         return Loaded(
-            digest, server, peers, workers, starts_ms, expires_ms, host_names(contents[0])
+            digest, leaf, server, peers, workers, starts_ms, expires_ms, host_names(contents[0])
         )
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import ssl
-from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 import trio
@@ -55,11 +55,7 @@ class NodeTls:
         """Return the network for connecting to other nodes, or to this machine's workers."""
         if (files := self.files) is None:
             return self._network
-        return _TlsNetwork(
-            self._network,
-            lambda: files.current.workers if workers else files.current.peers,
-            self._allow_plaintext,
-        )
+        return _TlsNetwork(self._network, files, workers, self._allow_plaintext)
 
     def covers(self, host: str) -> bool:
         """Return whether the node's current certificate is valid for a lowercase host name."""
@@ -68,7 +64,7 @@ class NodeTls:
 
     def workers_context(self) -> ssl.SSLContext | None:
         """Return the `tls` argument for connecting a client to this machine's workers."""
-        return None if self.files is None else self.files.current.workers
+        return None if self.files is None else self.files.workers
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +72,8 @@ class _TlsNetwork(Network):
     """A network whose outgoing connections use TLS."""
 
     plain: Network
-    context: Callable[[], ssl.SSLContext]
+    files: TlsFiles
+    to_workers: bool
     allow_plaintext: bool
 
     @override
@@ -98,7 +95,15 @@ class _TlsNetwork(Network):
             ) from None
 
     async def _open_tls(self, host: str, port: int) -> TlsStream:
-        session = TlsSession(self.context(), host, host)
+        if not self.to_workers:
+            return await self._handshake(self.files.current.peers, host, port)
+        with suppress(TlsError):
+            return await self._handshake(self.files.workers, host, port)
+        await self.files.reload()  # The worker may have seen a renewal before this process.
+        return await self._handshake(self.files.workers, host, port)
+
+    async def _handshake(self, context: ssl.SSLContext, host: str, port: int) -> TlsStream:
+        session = TlsSession(context, host, host)
         transport = await self.plain.open_stream(host, port)
         stream = TlsStream(transport, session)
         try:
