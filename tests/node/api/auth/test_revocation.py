@@ -6,6 +6,7 @@ import trio
 from chronosdb.client import AuthError, Overloaded
 from chronosdb.node.api.access import Credentials
 from chronosdb.node.api.auth import user_policy
+from chronosdb.node.api.auth.grants import Grant
 from tests.support.secured import secured_broker, secured_cluster, token_of
 
 REVOCATIONS = {
@@ -75,6 +76,14 @@ async def test_a_stream_ends_even_if_its_check_was_not_cached(autojump_clock, mo
         await admin.auth.revoke("u", "consume:t")
         with trio.fail_after(1):
             assert "revoked" in await client.closed()
+
+
+async def test_the_checks_of_large_transactions_are_not_cached(autojump_clock):
+    async with secured_broker(autojump_clock) as (node, admin):
+        session = await node.node.service.login(Credentials(await token_of(admin, "u", "read:*")))
+        needs = tuple(Grant.parse(f"read:t{n}").permission() for n in range(500))
+        session.policy.authorize(session.principal, "transact", needs)
+        assert session.policy._allowed == set()
 
 
 @pytest.mark.parametrize("start", [secured_broker, secured_cluster])

@@ -16,6 +16,8 @@ from chronosdb.wire.errors import AuthError, Overloaded
 from chronosdb.wire.messages import UserInfo
 
 _CACHED_MAX: Final = 1024
+#: A transaction can need 513 permissions, so the number of checks alone does not bound the cache.
+_CACHED_PERMISSIONS_MAX: Final = 8
 #: The actions that can keep sending events after they were authorized.
 _STREAMING: Final = (Action.CONSUME, Action.READ)
 
@@ -61,7 +63,7 @@ class UserPolicy(Policy):
                 " add it with `chronos auth grant`",
                 details={"user": principal.name, "needs": grant},
             )
-        if len(self._allowed) < _CACHED_MAX:
+        if len(self._allowed) < _CACHED_MAX and len(needs) <= _CACHED_PERMISSIONS_MAX:
             self._allowed.add(needs)
         else:
             self._overflowed = True
