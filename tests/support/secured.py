@@ -85,4 +85,4 @@ def _gives(grants, verb, kind):
         return False
     if (verb, kind) == ("read", "schedule"):
         return bool(held & {"read", "administer"})
-    return bool(held) if verb == "describe" else verb in held
+    return bool(held if verb == "describe" else held & set(verb.split("|")))

@@ -1,22 +1,75 @@
-"""Every request against every verb. `test_authorization.py` checks that no row is missing."""
+"""Every operation against every verb."""
 
-from contextlib import suppress
+from contextlib import closing, suppress
 
 import pytest
 from msgspec.structs import astuple
 
-from chronosdb.node.api.access import ANONYMOUS, Credentials
+from chronosdb.node.api.access import ANONYMOUS, Credentials, Policy
 from chronosdb.node.api.operation import OPERATIONS
+from chronosdb.node.groups.kafka.values import Caller, Join
+from chronosdb.node.peers.stateless_messages import Pull, SettleLeases
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, ChronosError
+from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument
 from tests.node.api.test_authorization import BATCH, REQUESTS, SPEC, SUBSCRIPTION
+from tests.support.in_process import topic_broker
 from tests.support.secured import ADMIN_TOKEN, check_matrix, secured_broker, secured_cluster
 
+JOIN = Join(Caller(), "consumer", {"range": b""}, frozenset("t"), 60, 60, confirms_id=True)
+REPLAY = m.Replay(0, 1, "t", 0, "offset", None, None, None, False, None, 99)
+#: The operations that no row of `REQUESTS` reaches: what each needs, and its arguments.
+CALLS = {
+    "publish": ("publish topic", ("t", 0, BATCH)),
+    "replace": ("publish topic, change topic", ("t", 0, BATCH, bytes(16))),
+    "get": ("read topic", ("t", 0, b"a")),
+    "cancel": ("change topic", ("t", 0, b"a")),
+    "reschedule": ("change topic", ("t", 0, b"a", 1)),
+    "reschedule_where": ("change topic", ("t", 0)),
+    "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
+    "settle_leases": ("consume group", (SettleLeases("t", "g", 0, [], "ack", None, ""),)),
+    "read_replay": ("read topic", (REPLAY,)),
+    "grant_credits": ("consume session", (1, 1)),
+    "report_idle": ("consume session", (1,)),
+    "grant_replay_credit": ("read session", (1, 1)),
+    "end_replay": ("read session", (1,)),
+    "check_new_topic": ("administer topic", ("new", 1, {})),
+    "default_topic_settings": ("describe session", ()),
+    "describe_routes": ("describe session", (None,)),
+    "position_range": ("describe topic", ("t", 0)),
+    "position_at": ("describe topic", ("t", 0, 0)),
+    "open_fired": ("read|consume topic", ("t", 0)),
+    "submit_produce": ("publish topic, change topic", ("t", 0, bytes(BATCH), b"\2", None)),
+    "find_coordinator": ("describe session", ("k",)),
+    "list_kafka_groups": ("describe session", ()),
+    "join_kafka_group": ("consume group", ("k", JOIN)),
+    "sync_kafka_group": ("consume group", ("active", Caller(), {})),
+    "heartbeat_kafka_group": ("consume group", ("active", Caller())),
+    "leave_kafka_group": ("consume group", ("active", Caller())),
+    "describe_kafka_group": ("describe group", ("active",)),
+    "commit_offsets": ("consume group", ("t", "k", Caller(), {})),
+    "committed_offsets": ("describe group", ("t", "k", [0])),
+    "delete_offsets": ("administer group", ("t", "k", [0])),
+}
+KEYWORDS = {"reschedule_where": {"start_ms": 0, "end_ms": 1, "limit": 1, "due_ms": 1}}
 
-def test_every_operation_has_a_row_with_its_verb():
-    rows = {(type(request), needs.split()[0]) for request, needs in REQUESTS}
-    answered = [o for o in OPERATIONS.values() if "request" in o.schema.__struct_fields__]
-    assert {(o.schema, o.action.value) for o in answered} == rows
+
+async def test_every_operation_has_a_row(autojump_clock):
+    reached = set()
+
+    class Denying(Policy):
+        def authorize(self, _principal, operation, _needs):
+            reached.add(operation)
+            if operation != "submit_subscribe":
+                raise AuthError("denied")
+
+    async with topic_broker(autojump_clock) as (node, _):
+        node.node.service.policy = Denying()
+        client = await node.connect()
+        await client.call(m.Subscribe, SUBSCRIPTION, "t", "g", "shared", "earliest", 1)
+        for request, _ in REQUESTS:
+            with suppress(ChronosError):
+                await client.call(type(request), *astuple(request)[1:])
+    assert OPERATIONS.keys() - reached == CALLS.keys()
 
 
 async def test_native_requests(autojump_clock):
@@ -43,25 +96,28 @@ async def test_native_requests(autojump_clock):
         await check_matrix(admin, REQUESTS, is_allowed)
 
 
-async def test_forwarded_requests(autojump_clock):
-    rows = [
-        (lambda s: s.publish("t", 0, BATCH), "publish topic t"),
-        (lambda s: s.get("t", 0, b"a"), "read topic t"),
-        (lambda s: s.cancel("t", 0, b"a"), "change topic t"),
-        (lambda s: s.reschedule("t", 0, b"a", 1), "change topic t"),
-    ]
+async def test_session_calls_on_a_node_that_forwards(autojump_clock, monkeypatch):
     async with secured_cluster(autojump_clock) as (nodes, admin):
         leader = (await nodes.wait_for_leaders()).leaders[0]
         service = next(n for n in nodes.running if n.name != leader).node.service
+        subscribed = {"active": {"t"}}
+        coordinator = service._backend.coordinator
+        monkeypatch.setattr(coordinator, "subscribed_topics", lambda g: subscribed.get(g, ()))
 
-        async def is_allowed(request, token):
-            try:
-                await request(await service.login(Credentials(token)))
-            except AuthError:
-                return False
+        async def is_allowed(name, token):
+            with closing(await service.login(Credentials(token))) as session:
+                session.forwards = True
+                try:
+                    await getattr(session, name)(*CALLS[name][1], **KEYWORDS.get(name, {}))
+                except AuthError:
+                    return False
+                except InvalidArgument:
+                    raise  # Validation comes first, so the row would test nothing.
+                except ChronosError:
+                    pass
             return True
 
-        await check_matrix(admin, rows, is_allowed)
+        await check_matrix(admin, [(name, row[0]) for name, row in CALLS.items()], is_allowed)
 
 
 async def test_a_session_without_a_login_is_denied(autojump_clock):
