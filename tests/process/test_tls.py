@@ -35,14 +35,15 @@ async def until(condition: Callable[[], Awaitable[bool]]) -> None:
             await trio.sleep(0.2)
 
 
-async def scrape(address: str, pki: Pki, name: str) -> list[float]:
-    """Return the values of a TLS metric, read over HTTPS."""
+async def scrape(address: str, pki: Pki, name: str, user: str = "") -> list[float]:
+    """Return the values of a TLS metric, read over HTTPS as `admin` or with a user's certificate."""
 
     def get() -> str:
-        context = ssl.create_default_context(cafile=pki.ca)
+        context = pki.client(user) if user else ssl.create_default_context(cafile=pki.ca)
+        headers = {} if user else {"Authorization": f"Bearer {pki.token}"}
         context.verify_flags |= ssl.VERIFY_X509_STRICT
         with closing(http.client.HTTPSConnection(address, timeout=20, context=context)) as https:
-            https.request("GET", "/metrics", headers={"Authorization": f"Bearer {pki.token}"})
+            https.request("GET", "/metrics", headers=headers)
             return https.getresponse().read().decode()
 
     lines = (await trio.to_thread.run_sync(get)).splitlines()
@@ -125,6 +126,9 @@ async def test_workers_use_tls_on_every_port_and_reload(tmp_path: Path) -> None:
             pki.renew(days=90)
             workers.send(signal.SIGHUP)
             await until(renewed)
+        async with connect(server, tls=pki.ca, token=pki.token) as db:
+            await db.auth.create_user("prometheus", certificate="prometheus")
+        assert await scrape(https, pki, "plaintext", "prometheus") == [0, 0]
         assert await http_get(https, "/health") == (400, "this port requires TLS; use https://\n")
         async with await trio.open_tcp_stream(
             "127.0.0.1", int(workers.peers.split(":")[1])

@@ -43,7 +43,7 @@ def worker(name: str, *, serves: bool = True) -> WorkerProcess:
 
 
 def pages(network: FakeNetwork, *workers: WorkerProcess) -> WorkerEndpoints:
-    return WorkerEndpoints(workers, network)
+    return WorkerEndpoints(workers, network, b"secret")
 
 
 async def test_ready_needs_all_workers_and_lists_those_that_fail() -> None:

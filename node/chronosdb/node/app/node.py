@@ -112,9 +112,8 @@ class Node:
         site = LazyApplication(lambda: self.service if self._serving else None, self._env)
         secret = cache(partial(read_secret, self._env, config))
         #: The ASGI application of the HTTP API and the dashboard.
-        self.site = self._health.site = Guard(
-            with_forwarded_client(site, secret), config, self._tls.covers
-        )
+        self.site = self._health.site = Guard(site, config, self._tls.covers)
+        self._http_app = with_forwarded_client(self._health, secret)
         self._http_address: str | None = None
         self._admin_token: str | None = None
         #: None until startup has determined whether the node is standalone.
@@ -158,7 +157,7 @@ class Node:
                     if config.http is not None:
                         with address_in_errors(str(config.http)):
                             urls = await nursery.start(
-                                http.serve, self._health, str(config.http), self._tls.acceptor
+                                http.serve, self._http_app, str(config.http), self._tls.acceptor
                             )
                         self._http_address = urls[0].removeprefix("http://")
                         logger.info("health and metrics are at %s", self._http_address)

@@ -9,6 +9,7 @@ import trio
 from typing_extensions import override
 
 from chronosdb.node.api.access import Credentials
+from chronosdb.node.frontends.http import forwarded
 from chronosdb.node.frontends.http.server import TEXT, Endpoints, Response
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, metrics_page
@@ -25,9 +26,10 @@ _CHUNK_BYTES: Final = 65_536
 class WorkerEndpoints(Endpoints):
     """Serves `/health` locally, and combines the workers' `/ready` and `/metrics` responses."""
 
-    def __init__(self, workers: Sequence[WorkerProcess], network: Network) -> None:
+    def __init__(self, workers: Sequence[WorkerProcess], network: Network, secret: bytes) -> None:
         self._workers = workers
         self._network = network
+        self._secret = secret
 
     @override
     async def respond(self, path: str, credentials: Credentials) -> Response:
@@ -37,7 +39,7 @@ class WorkerEndpoints(Endpoints):
             case "/ready" | "/in-sync":
                 return await self._ready()
             case "/metrics":
-                return await self._metrics(credentials.token)
+                return await self._metrics(credentials)
             case _:
                 return self.unknown
 
@@ -50,8 +52,13 @@ class WorkerEndpoints(Endpoints):
         ]
         return (503, TEXT, "".join(not_ready).encode()) if not_ready else (200, TEXT, b"READY")
 
-    async def _metrics(self, token: str | None) -> Response:
-        responses = await self._get_all("/metrics", token)  # Each worker checks the token.
+    async def _metrics(self, client: Credentials) -> Response:
+        headers = (
+            forwarded.HEADER + b": " + forwarded.describe_client(client, self._secret) + b"\r\n"
+        )
+        if client.token:
+            headers += f"Authorization: Bearer {client.token}\r\n".encode()
+        responses = await self._get_all("/metrics", headers)  # Each worker checks the credentials.
         for status, body in responses.values():
             if status in {401, 429}:
                 return status, TEXT, body
@@ -70,30 +77,30 @@ class WorkerEndpoints(Endpoints):
         ]
         return 200, CONTENT_TYPE, metrics_page(own) + merged(pages).encode()
 
-    async def _get_all(self, path: str, token: str | None = None) -> dict[str, tuple[int, bytes]]:
+    async def _get_all(self, path: str, headers: bytes = b"") -> dict[str, tuple[int, bytes]]:
         """GET `path` from every worker; return the status and body by worker name."""
         responses: dict[str, tuple[int, bytes]] = {w.name: (503, b"DOWN") for w in self._workers}
 
         async def collect(worker: WorkerProcess) -> None:
             if worker.serving is not None and worker.serving.http is not None:
-                responses[worker.name] = await self._get(worker.serving.http, path, token)
+                responses[worker.name] = await self._get(worker.serving.http, path, headers)
 
         async with trio.open_nursery() as nursery:
             for worker in self._workers:
                 nursery.start_soon(collect, worker)
         return responses
 
-    async def _get(self, address: str, path: str, token: str | None) -> tuple[int, bytes]:
+    async def _get(self, address: str, path: str, headers: bytes) -> tuple[int, bytes]:
         with trio.move_on_after(_TIMEOUT_S):
             try:
-                return await fetch(self._network, address, path, token)
+                return await fetch(self._network, address, path, headers)
             except (OSError, trio.BrokenResourceError, ValueError):
                 pass
         return 503, b"NO ANSWER"
 
 
 async def fetch(
-    network: Network, address: str, path: str, token: str | None = None
+    network: Network, address: str, path: str, headers: bytes = b""
 ) -> tuple[int, bytes]:
     """Send an HTTP/1.0 GET, read until the connection closes, and return status and body.
 
@@ -101,9 +108,9 @@ async def fetch(
         OSError, trio.BrokenResourceError: the connection failed.
         ValueError: the response is malformed or too long.
     """
-    bearer = f"Authorization: Bearer {token}\r\n" if token else ""
+    request = f"GET {path} HTTP/1.0\r\nHost: {address}\r\n".encode() + headers + b"\r\n"
     async with await network.open_stream(*split_address(address)) as stream:
-        await stream.send_all(f"GET {path} HTTP/1.0\r\nHost: {address}\r\n{bearer}\r\n".encode())
+        await stream.send_all(request)
         response = bytearray()
         while chunk := await stream.receive_some(_CHUNK_BYTES):
             response += chunk

@@ -15,6 +15,7 @@ import trio
 
 from chronosdb.node.frontends.http import forwarded
 from chronosdb.node.frontends.http.asgi import Receive, Scope, Send
+from chronosdb.node.frontends.http.credentials import credentials_of
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import Network
@@ -130,7 +131,7 @@ class WorkerProxy:
         headers = [
             (b"host", address.encode()),
             (b"transfer-encoding", b"chunked"),
-            (forwarded.HEADER, forwarded.describe_client(scope, self._secret)),
+            (forwarded.HEADER, forwarded.describe_client(credentials_of(scope), self._secret)),
             *(pair for pair in scope["headers"] if pair[0] in _REQUEST_HEADERS),
         ]
         target = scope["raw_path"] + b"?" + scope["query_string"]

@@ -97,7 +97,7 @@ class Supervisor:
     def _endpoints(self, workers: list[WorkerProcess]) -> WorkerEndpoints:
         config, network = self._config, self._tls.network(workers=True)
         secret = self._env.disk.read_file(worker_identity.secret_path(config.data_dir)).strip()
-        endpoints = WorkerEndpoints(workers, network)
+        endpoints = WorkerEndpoints(workers, network, secret)
         endpoints.site = Guard(WorkerProxy(workers, network, secret), config, self._tls.covers)
         return endpoints
 

@@ -4,6 +4,7 @@ import httpx
 import pytest
 from starlette.responses import JSONResponse
 
+from chronosdb.node.api.access import Credentials
 from chronosdb.node.configuration.config import Address, Config
 from chronosdb.node.frontends.http import forwarded
 from chronosdb.node.frontends.http.credentials import credentials_of
@@ -57,6 +58,6 @@ async def test_only_intended_requests_pass(settings, headers, status):
     ("signed", "known", "name"), [(b"a", b"a", "app"), (b"b", b"a", None), (b"", b"", None)]
 )
 async def test_a_forwarded_certificate_name_needs_the_secret(signed, known, name):
-    value = forwarded.describe_client({"headers": [], "state": {"certificate_name": "app"}}, signed)
+    value = forwarded.describe_client(Credentials(certificate_name="app"), signed)
     app = forwarded.with_forwarded_client(show_certificate, lambda: known)
     assert (await get(app, {forwarded.HEADER: value})).json() == name

@@ -10,15 +10,14 @@ import json
 from collections.abc import Callable
 from typing import Final
 
+from chronosdb.node.api.access import Credentials
 from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send, header
-from chronosdb.node.frontends.http.credentials import credentials_of
 
 HEADER: Final = b"chronos-client"
 
 
-def describe_client(scope: Scope, secret: bytes) -> bytes:
+def describe_client(client: Credentials, secret: bytes) -> bytes:
     """Return the header's value for a request."""
-    client = credentials_of(scope)
     claim = json.dumps([client.address, client.certificate_name]).encode()
     return _signature(secret, claim) + b" " + claim
 
@@ -27,7 +26,8 @@ def with_forwarded_client(app: App, secret: Callable[[], bytes]) -> App:
     """Make `app` see the client that a correctly signed header describes."""
 
     async def serve(scope: Scope, receive: Receive, send: Send) -> None:
-        signature, _, claim = header(scope, HEADER).encode().partition(b" ")
+        value = header(scope, HEADER) if scope["type"] == "http" else ""
+        signature, _, claim = value.encode().partition(b" ")
         if claim and secret() and hmac.compare_digest(signature, _signature(secret(), claim)):
             address, name = json.loads(claim)
             scope = {**scope, "client": (address, 0), "state": {"certificate_name": name}}

@@ -202,7 +202,7 @@ async def _lifespan(receive: Receive, send: Send) -> None:
 
 
 async def serve(
-    app: Endpoints,
+    app: App,
     address: str,
     tls: Acceptor | None = None,
     task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED,
