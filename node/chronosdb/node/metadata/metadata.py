@@ -294,7 +294,9 @@ class Metadata:
         Raises Overloaded if this node's disk is nearly full.
         """
         if self._env.disk.free_bytes(self._directory) < _SPARE_BYTES:
-            raise Overloaded("no disk space to change topics or groups: free some space")
+            raise Overloaded(
+                "no disk space to change topics, groups, schedules or users: free some space"
+            )
         return await self.submit(command, as_leader=as_leader)
 
     async def submit(self, command: Command, *, as_leader: bool = False) -> Result:

@@ -37,7 +37,7 @@ from chronosdb.raft.limits import SCHEDULE_MARKS_MAX
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, Overloaded
+from chronosdb.wire.errors import AuthError, ChronosError, Conflict, InvalidArgument, Overloaded
 
 logger = logging.getLogger(__name__)
 
@@ -87,6 +87,8 @@ class Scheduler:
         self.on_replaced: Callable[[ScheduleInfo, int], None] = lambda _info, _since_ms: None
         #: Awaited when this node gains leadership, before it publishes anything.
         self.on_elected: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
+        #: Whether a schedule's owner may still publish. Pausing a revoked one can take a while.
+        self.is_allowed: Callable[[ScheduleInfo], bool] = lambda _info: True
         #: Start time of the leadership for which `on_elected` has run.
         self._elected_s = -1.0
         self._was_leader = False
@@ -137,6 +139,8 @@ class Scheduler:
             self.refresh()
             plan = self._plans.get(name)
             if plan is None or plan.next_ms is None or plan.next_ms > now_ms:
+                return
+            if not self.is_allowed(plan.info):
                 return
             refused = await self._publish_and_record([plan], now_ms)
             if refused is not None:
@@ -257,6 +261,9 @@ class Scheduler:
             plan, topic = job.plan, self._broker.topic(job.plan.info.topic)
         except ChronosError as error:
             job.error = error
+            return
+        if not self.is_allowed(plan.info):
+            job.error = AuthError(f"the owner of schedule {plan.info.name!r} may no longer publish")
             return
         for occurrence in job.occurrences:
             if occurrence in plan.stored:

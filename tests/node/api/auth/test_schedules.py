@@ -90,3 +90,20 @@ async def test_resuming_needs_permission_to_publish(autojump_clock, start):
             assert (await db.schedules.get("s")).paused
             await admin.auth.grant("u", "publish:t")
             assert not (await db.schedules.resume("s")).paused
+
+
+async def test_a_revoked_schedule_publishes_nothing_while_it_cannot_be_paused(autojump_clock):
+    async with secured_broker(autojump_clock) as (node, admin):
+        async with node.library(
+            token=await token_of(admin, "u", "administer:t", "publish:t")
+        ) as db:
+            await db.schedules.put("s", topic="t", payload=b"x", every=10)
+        capacity, node.disk.capacity = node.disk.capacity, node.disk.used_bytes + 100_000
+        await admin.auth.delete_user("u")
+        revoked_ms = node.now_ms
+        await trio.sleep(60)
+        assert not (await admin.schedules.get("s")).paused
+        node.disk.capacity = capacity
+        await trio.sleep(5)
+        assert (await admin.schedules.get("s")).paused
+        assert [e async for e in admin.replay("t") if e.schedule_ts > revoked_ms + 5000] == []

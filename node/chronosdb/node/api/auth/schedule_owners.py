@@ -14,7 +14,7 @@ from chronosdb.node.api.auth.grants import ADMIN, Grant
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout_messages import ScheduleCaller
 from chronosdb.node.schedules.schedules import Schedules
-from chronosdb.raft import FeatureLevel
+from chronosdb.raft import FeatureLevel, ScheduleInfo
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -54,7 +54,8 @@ class ScheduleOwners:
         raise NotFound(f"there is no schedule {name!r}")
 
     async def run(self) -> None:
-        """On the Raft leader, pause the schedules of revoked owners until cancelled."""
+        """On the Raft leader, stop and pause the schedules of revoked owners, until cancelled."""
+        self._schedules.scheduler.is_allowed = self._may_publish
         directory, allowed = self._accounts.directory, set[tuple[str, str]]()
         while True:
             await trio.sleep(_CHECK_S)
@@ -64,22 +65,22 @@ class ScheduleOwners:
             for info in schedules.values():
                 if info.paused or (info.owner, info.topic) in allowed:
                     continue
-                if self._may_publish(info.owner, info.topic):
+                if self._may_publish(info):
                     allowed.add((info.owner, info.topic))
                 elif self._metadata.view.schedules.get(info.name) is info:
-                    await self._pause(info.name, info.owner)
+                    try:
+                        await self._pause(info)
+                    except ChronosError as error:  # Stop here, or a full disk would log each one.
+                        logger.warning("cannot pause revoked schedule %s: %s", info.name, error)
+                        break
 
-    def _may_publish(self, owner: str, topic: str) -> bool:
+    def _may_publish(self, info: ScheduleInfo) -> bool:
         directory = self._accounts.directory
-        if (user := directory.users.get(owner)) is None:
-            return owner in {"", ADMIN}
-        return bool(directory.allowing(user, Grant(Action.PUBLISH, topic).permission()))
+        if (user := directory.users.get(info.owner)) is None:
+            return info.owner in {"", ADMIN}
+        return bool(directory.allowing(user, Grant(Action.PUBLISH, info.topic).permission()))
 
-    async def _pause(self, name: str, owner: str) -> None:
-        try:
-            await self._schedules.pause(name, paused=True, caller=None)
-        except ChronosError as error:
-            logger.warning("cannot pause schedule %s of revoked user %s: %s", name, owner, error)
-        else:
-            reason = "its owner may no longer publish to its topic"
-            audit.record("schedule_paused", Principal(owner), schedule=name, reason=reason)
+    async def _pause(self, info: ScheduleInfo) -> None:
+        await self._schedules.pause(info.name, paused=True, caller=None)
+        reason = "its owner may no longer publish to its topic"
+        audit.record("schedule_paused", Principal(info.owner), schedule=info.name, reason=reason)
