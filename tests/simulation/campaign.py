@@ -35,6 +35,7 @@ class Campaign:
     events: int = 0
     lines: int = 0
     faults: Counter[str] = field(default_factory=Counter)
+    transactions: Counter[str] = field(default_factory=Counter)
     violations: dict[int, tuple[str, ...]] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)
     replayed: int = 0
@@ -55,6 +56,8 @@ class Campaign:
         self.events += result.events
         self.lines += result.lines
         self.faults.update(result.faults)
+        if result.transactions:
+            self.transactions.update({"seeds": 1, **result.transactions})
         if result.violations:
             self.violations[result.seed] = result.violations
 
@@ -107,6 +110,7 @@ def show(total: Campaign, elapsed_s: float, again: str, console: Console) -> Non
         ("history lines", f"{total.lines:,}"),
         ("faults", f"{total.faults.total():,}"),
         *((f"  {kind}", f"{number:,}") for kind, number in sorted(total.faults.items())),
+        *((f"I20: {kind}", f"{number:,}") for kind, number in total.transactions.items()),
         ("run twice", f"{total.replayed}, {len(total.differing)} with a different digest"),
         ("violations", f"in {len(total.violations)} seeds"),
     ]

@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wal import CorruptRecord, LogCorrupt, UnreadableRecord
-from tests.proof.checker import check
+from tests.proof.checker import Verdict, check
 from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import read_history
@@ -50,6 +50,8 @@ class Result:
     events: int
     lines: int
     faults: Mapping[str, int]
+    #: The checker's counts for I20; empty without a pipeline.
+    transactions: Mapping[str, int]
     violations: tuple[str, ...]
     history: bytes = field(repr=False)
 
@@ -76,11 +78,13 @@ def run(
             config = replace(config, transactions=config.transactions or transactions)
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
-        violations = [*world.violations, *error_log.unexcused(world), *_judged(history)]
+        verdict = check(read_history(history.splitlines(keepends=True)))
+        violations = [*world.violations, *error_log.unexcused(world), *_described(verdict)]
+        checked = dict(verdict.judged.get("I20", {}))
     except BaseException as error:
         if not _is_endless(error):
             raise
-        history, violations = b"", [f"livelock at {clock.current_time()} s"]
+        history, checked, violations = b"", {}, [f"livelock at {clock.current_time()} s"]
     finally:
         gc.enable()
     trace.close(history)
@@ -92,13 +96,13 @@ def run(
         trace.events,
         history.count(b"\n"),
         dict(trace.faults),
+        checked,
         tuple(violations),
         history,
     )
 
 
-def _judged(history: bytes) -> list[str]:
-    verdict = check(read_history(history.splitlines(keepends=True)))
+def _described(verdict: Verdict) -> list[str]:
     return [f"{one.invariant}: {one.text} (lines {one.proof})" for one in verdict.violations]
 
 
