@@ -15,11 +15,14 @@ from anyio.from_thread import start_blocking_portal
 from chronosdb.client import Conflict, Event, connect
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
+from chronosdb.wire import partition_for
 from tests.process.harness import NodeProcess
 
 pytestmark = pytest.mark.slow
 
 AT, AT_MS = "2040-01-05T09:00:00Z", 2_209_366_800_000
+#: One key for each of four partitions.
+KEYS = {partition_for(str(n).encode(), b"", 4): n for n in range(100)}.values()
 
 
 @pytest.fixture(scope="module")
@@ -89,6 +92,22 @@ def test_a_file_with_bad_lines_stores_nothing(chronos) -> None:
     assert stored(chronos) == []
 
 
+def test_a_file_with_a_time_beyond_the_topics_limit_stores_nothing(chronos) -> None:
+    chronos("topic update A --set max_delay_ms=30d")
+    text = lines([{"at": None, "after": "30d"}, {"at": "now"}, {}])
+    err = chronos("publish A --file file", text, Exit.ERROR).err
+    assert re.match("error: line 3: .*2040-01-05.* at most 30d ahead", err)
+    assert stored(chronos) == []
+
+
+def test_a_failed_import_that_replaces_is_not_called_safe_to_repeat(chronos) -> None:
+    text = lines([{"id": "a"}, {"at": "soon"}])
+    assert "safe" in chronos("publish A --file -", text, Exit.ERROR).err
+    err = chronos("publish A --file - --replace", text, Exit.ERROR).err
+    assert "fire twice" in err
+    assert "safe" not in err
+
+
 @pytest.mark.parametrize(
     ("source", "bad", "code"),
     [("-", {"at": "soon"}, Exit.ERROR), ("file", {"id": "taken"}, Exit.CONFLICT)],
@@ -131,6 +150,19 @@ def test_the_output_of_consume_can_be_imported(chronos) -> None:
     chronos("publish A p --id a --at now")
     chronos("publish B --file -", chronos("consume A --group g --count 1 --json").out)
     assert [event["message_id"] for event in stored(chronos, "B")] == ["a"]
+
+
+def test_consume_joins_a_group_in_its_mode(chronos) -> None:
+    chronos("publish B --file -", lines([{"at": "now"}] * 2))
+    chronos("consume B --group g --count 1 --mode shared")
+    assert chronos("consume B --group g --count 1").out
+
+
+def test_a_cancel_without_a_key_finds_an_id_under_every_key(chronos) -> None:
+    chronos("publish A --file -", lines({"id": "x", "key": key} for key in KEYS))
+    assert chronos("pending count A").out == "4\n"
+    chronos("pending cancel A x")
+    assert chronos("pending count A").out == "0\n"
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ from contextlib import suppress
 from zoneinfo import ZoneInfo
 
 import pytest
-from hypothesis import given, seed
+from hypothesis import example, given, seed
 from hypothesis import strategies as st
 
 from chronosdb.wire.errors import InvalidArgument
@@ -68,6 +68,9 @@ def test_a_date_means_the_start_of_that_day(text: str, zone: str, utc: str) -> N
         ("60", "would mean 1970"),
         ("-5", "would mean 1969"),
         ("46392.375", "would mean 1970"),
+        ("0.375", "would mean 1970"),
+        ("0027-01-05T09:00:00Z", "would mean the year 27;"),
+        ("0027/1/5 9:00", "would mean the year 27;"),
         ("1799139600.5", "looks like seconds"),
         (NINE_MS * 1000, "looks like microseconds"),
         (NINE_MS * 10**6, "looks like nanoseconds.*2027-01-05T09"),
@@ -141,7 +144,8 @@ def test_a_labelled_offset_is_not_taken_for_a_zone() -> None:
 
 
 @seed(1)
-@given(st.integers(-62_135_596_800_000, 253_402_300_799_999))
+@given(st.integers(-59_011_459_200_000, 253_402_300_799_999))  # The years 100 to 9999.
+@example(-62_135_596_800_000)
 def test_formatted_times_round_trip(ms: int) -> None:
     assert parse_time_ms(format_time(ms)) == ms
 

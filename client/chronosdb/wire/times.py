@@ -48,7 +48,7 @@ _TIME: Final = re.compile(
 )
 #: The form that programs write. It has one reading, so large imports can take a faster path.
 _RFC_3339: Final = re.compile(
-    r"\d{4}-\d\d-\d\d[T ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,6})?(?:Z|[+-](?:0\d|1[0-3]):[0-5]\d)",
+    r"[1-9]\d{3}-\d\d-\d\d[T ](?!24)\d\d:\d\d:\d\d(?:\.\d{1,6})?(?:Z|[+-](?:0\d|1[0-3]):[0-5]\d)",
     re.ASCII,
 )
 #: Common mistakes, and the explanation of each.
@@ -99,7 +99,10 @@ def parse_time_ms(
         raise _invalid(value, "it is too long")
     text = " ".join(value.split())
     if number := _NUMBER.fullmatch(text):
-        return _plausible(int(number[1]), bound=bound) + bool(int(number[2] or 0))
+        whole, has_fraction = int(number[1]), bool(int(number[2] or 0))
+        if has_fraction and not whole:  # A spreadsheet stores 09:00 as 0.375.
+            raise _invalid(text, "as epoch milliseconds, it would mean 1970-01-01")
+        return _plausible(whole, bound=bound) + has_fraction
     if match := _TIME.fullmatch(text):
         return _calendar_ms(match, zone)
     if now_ms is not None and is_now(text):
@@ -136,6 +139,9 @@ def _calendar_ms(match: re.Match[str], default_zone: dt.tzinfo | None) -> int:
         local = dt.datetime.combine(_date(match), _time_of_day(match))
     except ValueError as error:
         raise _invalid(text, str(error)) from None
+    # Forms and converters pad the year 30 to 0030. The year 1 is deliberate: `datetime.min`.
+    if 1 < local.year < 100:
+        raise _invalid(text, f"it would mean the year {local.year}")
     zone = _written_zone(match, local) or default_zone
     if zone is None:
         raise MissingZone(

@@ -92,6 +92,7 @@ def test_a_file_may_have_no_events(data: bytes) -> None:
         (LINE.encode("utf-16")[:-1], "not valid UTF-16"),
         (gzip.compress(b"{}", mtime=0), "gzip"),
         (b"PK\x03\x04", "workbook"),
+        (b"```csv\nat,payload\nnow,a\n```", "line 1: remove the Markdown code fence"),
     ],
 )
 def test_an_error_names_the_line_and_the_cause(data: bytes, message: str) -> None:

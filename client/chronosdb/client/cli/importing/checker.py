@@ -6,18 +6,26 @@ from typing import Final
 
 from chronosdb.client.cli.exits import Failure
 from chronosdb.client.cli.importing.event_file import Batch, EventFile
+from chronosdb.client.cli.importing.text import Record
 from chronosdb.client.cli.output import Output, counted
+from chronosdb.client.runtime.seams import Seams
+from chronosdb.wire.times import format_time
+from chronosdb.wire.units import format_duration
 
 #: The check ends after this many invalid records, unless they are to be skipped.
 _MAX_ERRORS: Final = 20
 
 
 class Checker:
-    """A reader that counts a file's events, finds their range of due times, and reports errors."""
+    """A reader that counts a file's events, finds their range of due times, and reports errors.
 
-    def __init__(self, output: Output, *, skip: bool) -> None:
+    `max_delay_ms` is the topic's setting of that name; 0 means no limit.
+    """
+
+    def __init__(self, output: Output, *, skip: bool, max_delay_ms: int = 0) -> None:
         self._output = output
         self._skip = skip
+        self._max_delay_ms = max_delay_ms
         self._errors: list[str] = []
         self.events = 0
         self.invalid = 0
@@ -53,7 +61,20 @@ class Checker:
             self.due_range_ms = (min(dues), max(dues))
         if self._skip:
             return
-        for record, problem in batch.invalid:
+        problems = [*batch.invalid, *self._too_distant(batch)]
+        for record, problem in sorted(problems, key=lambda one: one[0].number):
             if len(self._errors) == _MAX_ERRORS:
                 raise Failure(f"stopped checking after {counted(_MAX_ERRORS, 'error')}")
             self._errors.append(f"{record.location}: {problem}")
+
+    def _too_distant(self, batch: Batch) -> list[tuple[Record, str]]:
+        """Return the records that the node would refuse for their due time."""
+        if not self._max_delay_ms:
+            return []
+        last_ms = Seams().now_ms() + self._max_delay_ms
+        limit = f"the topic takes events at most {format_duration(self._max_delay_ms)} ahead"
+        return [
+            (record, f"the due time is {format_time(due_ms)}, but {limit} (max_delay_ms)")
+            for record, event in batch.events
+            if (due_ms := event.schedule_ts) is not None and due_ms > last_ms
+        ]

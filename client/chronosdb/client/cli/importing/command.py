@@ -44,12 +44,13 @@ def publish_file(
 
     async def run(db: Client) -> None:
         # Look the topic up first, so that a missing topic is not blamed on line 1.
-        await db.topic(topic)
+        max_delay_ms = (await db.topic(topic)).settings.get("max_delay_ms", 0)
         publish = partial(db.publish_many, topic, **options)
-        importer = Importer(publish, app.output.note if skip else None, import_id)
+        on_skipped = app.output.note if skip else None
+        importer = Importer(publish, on_skipped, import_id, replaces=options["replace"])
         try:
             if file.size is not None:
-                await Checker(app.output, skip=skip).check(file)
+                await Checker(app.output, skip=skip, max_delay_ms=max_delay_ms).check(file)
             await _import(app, topic, file, importer)
         finally:
             _report(app, topic, importer.counts)

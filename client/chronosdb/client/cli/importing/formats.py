@@ -52,6 +52,8 @@ def _detect(head: str, renames: Mapping[str, str], *, final: bool) -> _Reader | 
     for number, line in enumerate(chain.from_iterable(split_lines([head])), 1):
         if line.lstrip().startswith("{"):
             return line_records
+        if line.startswith("```"):
+            raise UnreadableInput(f"line {number}: remove the Markdown code fence")
         if (final or line.endswith(("\r", "\n"))) and (header := parse_header(line, renames)):
             return partial(csv_records, header=header, header_line=number)
     if not final:

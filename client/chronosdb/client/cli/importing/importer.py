@@ -44,12 +44,18 @@ class Importer:
     """
 
     def __init__(
-        self, publish: PublishMany, on_skipped: Callable[[str], None] | None, import_id: str | None
+        self,
+        publish: PublishMany,
+        on_skipped: Callable[[str], None] | None,
+        import_id: str | None,
+        *,
+        replaces: bool = False,
     ) -> None:
         self.counts = Counts()
         self._publish = publish
         self._on_skipped = on_skipped
         self._import_id = import_id or IdGenerator(Seams()).take(1)[0][:-_NUMBER_DIGITS]
+        self._replaces = replaces
         self._generated_ids = False
         #: Messages by record number, buffered so that they can be reported in input order.
         self._skipped: dict[int, str] = {}
@@ -59,12 +65,18 @@ class Importer:
         """Instructions for completing a failed import without storing an event twice."""
         if not self.counts.published and not self.counts.unconfirmed:
             return "Nothing was published"
-        if not self._generated_ids:
-            return "It is safe to run the import again: events with an id are not stored twice"
-        return (
-            "A plain rerun would store duplicates of the events without an id. To resume, send the"
-            f" whole input again with --import-id {self._import_id}, and do not add or remove lines"
-        )
+        advice = []
+        if self._generated_ids:
+            advice.append(
+                "A plain rerun would store duplicates of the events without an id. To resume, send the"
+                f" whole input again with --import-id {self._import_id}, and do not add or remove lines"
+            )
+        if self._replaces:
+            advice.append(
+                "A rerun with --replace replaces the events again, so any that have fired fire twice"
+            )
+        safe = "It is safe to run the import again: events with an id are not stored twice"
+        return ". ".join(advice) or safe
 
     async def publish(self, batch: Batch) -> None:
         """Publish the events of a batch.
