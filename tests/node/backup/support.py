@@ -11,6 +11,7 @@ from chronosdb.node.backup.repository import Repository
 from chronosdb.node.backup.restore import restore_backup
 from chronosdb.node.configuration.config import Config
 from chronosdb.testing.machine import DATA_DIR, Machine
+from tests.support.in_cluster import Cluster
 from tests.support.in_process import START_MS, broker
 
 FAR_MS = START_MS + 365 * 86_400_000
@@ -67,6 +68,15 @@ async def source(clock, partitions=2, topic=None, **settings):
     async with broker(clock, **settings) as node, node.library() as db:
         await db.create_topic("t", partitions, **(topic or {}))
         yield node, db, Vault()
+
+
+@asynccontextmanager
+async def new_cluster(*names):
+    async with trio.open_nursery() as nursery:
+        nodes = Cluster(nursery, names, 20, {"cluster_name": "blue"})
+        yield nodes
+        for node in nodes.nodes.values():
+            await node.kill()
 
 
 async def publish(db, prefix, count=10, *, due_ms=FAR_MS, size=10, topic="t"):

@@ -1,6 +1,6 @@
 """Backup, restore and recovery of in-process clusters."""
 
-from contextlib import asynccontextmanager, suppress
+from contextlib import suppress
 from itertools import count
 from random import Random
 
@@ -14,17 +14,8 @@ from chronosdb.node.datadir.markers import RECOVERING
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wal import Locked
-from tests.node.backup.support import START_MS, Vault, drain, pending, publish, source
-from tests.support.in_cluster import Cluster, Node, cluster
-
-
-@asynccontextmanager
-async def new_cluster(*names):
-    async with trio.open_nursery() as nursery:
-        nodes = Cluster(nursery, names, 20, {"cluster_name": "blue"})
-        yield nodes
-        for node in nodes.nodes.values():
-            await node.kill()
+from tests.node.backup.support import START_MS, Vault, drain, new_cluster, pending, publish, source
+from tests.support.in_cluster import Node, cluster
 
 
 async def join(nodes, db, name):

@@ -8,7 +8,7 @@ from chronosdb.node.broker import relay
 from chronosdb.node.integrity.republish import Republisher
 from chronosdb.node.monitoring.readings import Reading
 from chronosdb.node.partition.views import outbox
-from tests.node.backup.support import Vault
+from tests.node.backup.support import Vault, new_cluster
 from tests.node.transactions.support import forward, letters, partition_of, stage, stored
 from tests.support.in_cluster import cluster
 
@@ -171,6 +171,30 @@ async def test_a_restore_has_each_effect_once(autojump_clock, target, nth):
         while event := await events.receive(1):
             await copy(event)
         assert await stored(db, target) == [b"0", b"1"]
+
+
+@pytest.mark.parametrize("stalled", ["_send", "_confirm"], ids=["unsent", "unconfirmed"])
+async def test_a_restored_cluster_continues_the_relay(autojump_clock, monkeypatch, stalled):
+    async def send(db, name):
+        async with db.transaction(id=name) as tx:
+            tx.publish("out", name, message_id=name, replace=True)
+        return tx.duplicate
+
+    vault = Vault()
+    with monkeypatch.context() as patch:
+        patch.setattr(relay.Relay if stalled == "_send" else relay, stalled, never)
+        async with cluster(autojump_clock) as nodes, nodes.library() as db:
+            await nodes.topic("out", 1)
+            await send(db, "before")
+            assert await stored(db) == ([] if stalled == "_send" else [b"before"])
+            await vault.create(db)
+    async with new_cluster("a", "b", "c") as nodes:
+        for node in nodes.nodes.values():
+            vault.restore(node)
+        await nodes.start()
+        async with nodes.library() as db:
+            assert [await send(db, name) for name in ("before", "after")] == [True, False]
+            assert await stored(db) == [b"before", b"after"]
 
 
 async def test_republishing_repeats_replacements_and_reports_unrelayed_effects(autojump_clock):
