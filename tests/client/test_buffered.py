@@ -287,3 +287,25 @@ async def test_leaving_the_block_raises_unseen_failures() -> None:
         with pytest.raises(Conflict, match="1 of the buffered events"):
             async with db.publisher("orders") as buffered:
                 await buffered.send(b"")
+
+
+@pytest.mark.parametrize("kind", [ValueError, SystemExit, KeyboardInterrupt])
+@both_backends
+async def test_an_exception_in_the_block_does_not_drop_the_buffer(kind) -> None:
+    async with node_and_client() as (node, db):
+        with pytest.raises(kind):  # noqa: PT012
+            async with client_of(node) as own, own.publisher("orders", linger=600) as buffered:
+                await buffered.send(b"", message_id="kept")
+                raise kind
+        assert await db.get("orders", "kept") is not None
+
+
+@pytest.mark.parametrize(("kind", "raised"), [(ValueError, ValueError), (SystemExit, Conflict)])
+@both_backends
+async def test_an_exception_in_the_block_does_not_hide_failures(kind, raised) -> None:
+    async with node_and_client() as (node, db):
+        node.script(m.Publish, fails_with(Conflict("taken")))
+        with pytest.raises(raised, match="1 of the buffered events"):  # noqa: PT012
+            async with db.publisher("orders") as buffered:
+                await buffered.send(b"")
+                raise kind

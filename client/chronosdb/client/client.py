@@ -63,7 +63,7 @@ from chronosdb.client.transaction import EffectList, TransactionBlock
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.errors import NotFound
+from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.event import (
     Data,
     Duration,
@@ -303,6 +303,8 @@ class Client:
 
         Leaving the `async with` block waits for all results. A rejected event does not affect the
         others. Its error is raised by its `Sent` handle, or else by `flush` or on leaving the block.
+        If the block itself raises, its exception gets the error as a note. Only cancellation leaves
+        without waiting.
 
         Args:
             topic: The topic to publish to.
@@ -327,6 +329,16 @@ class Client:
         )
         try:
             yield publisher
+        except SystemExit:
+            await publisher.flush()  # A failure replaces the exit, whose code may be 0.
+            raise
+        except (Exception, KeyboardInterrupt) as error:
+            try:
+                await publisher.flush()
+            except ChronosError as failure:
+                error.add_note(failure.message)
+            raise
+        else:
             await publisher.flush()
         finally:
             publisher.close()
