@@ -19,7 +19,7 @@ from tests.process.worker_fleet import redeploy
 pytestmark = pytest.mark.slow
 
 APPLICATION = """
-import asyncio, os, time
+import asyncio, os, signal, sys, time
 from chronosdb.client import Worker, connect
 
 worker = Worker()
@@ -43,6 +43,8 @@ async def main():
         await worker.run(db)
 
 if __name__ == "__main__":
+    if sys.argv[1:] == ["exit"]:
+        signal.signal(signal.SIGTERM, lambda *_: sys.exit())
     asyncio.run(main())
 """
 
@@ -66,6 +68,18 @@ async def test_sigterm_drains_a_worker_started_with_run(site) -> None:
         await worker.stop()
         assert "Traceback" not in worker.output
         assert 0 < (await db.groups("sleep"))[0].lag == 9 - worker.output.count("sleeping")
+
+
+async def test_exiting_from_asyncio_under_a_running_handler_is_no_crash(site) -> None:
+    """`asyncio.run` then cancels every task at once, including those of the connection."""
+    db, start = site
+    await db.publish("sleep", b"600")
+    for _ in range(3):
+        with start("python app.py exit") as worker:
+            await worker.prints("sleeping")
+            await worker.stop()
+    async with db.consume("sleep", group="g", mode="shared") as events:
+        assert (await events.receive(10)).attempt == 4
 
 
 @pytest.mark.parametrize("backend", ["asyncio", pytest.param("trio", marks=pytest.mark.soak)])

@@ -144,6 +144,42 @@ async def test_cancellation_is_no_failure_and_the_buffer_keeps_its_attempt(autoj
             assert [(await anext(events)).attempt for _ in range(2)] == [5, 1]
 
 
+@pytest.mark.parametrize("cancelled", [True, False])
+async def test_ending_the_client_under_a_running_handler_is_no_crash(autojump_clock, cancelled):
+    attempts = []
+
+    async def work(own, task_status):
+        async with consume(own) as events, await anext(events) as event:
+            attempts.append(event.attempt)
+            task_status.started()
+            await trio.sleep_forever()
+
+    async with queue(autojump_clock, 1, max_attempts=1) as (node, db):
+        for _ in range(3):
+            async with trio.open_nursery() as nursery:
+                async with node.library() as own:
+                    await nursery.start(work, own)
+                    await trio.sleep(0.01)
+                    if cancelled:
+                        nursery.cancel_scope.cancel()
+                        await trio.sleep_forever()
+                nursery.cancel_scope.cancel()
+        assert attempts == [1, 2, 3]
+        assert await outcome(db) == (1, [])
+
+
+async def test_a_member_that_polls_gets_the_buffer_of_a_busy_member(autojump_clock):
+    async with (
+        queue(autojump_clock, 5) as (_, db),
+        consume(db) as busy,
+        await anext(busy),
+        consume(db) as polling,
+    ):
+        assert await polling.receive(timeout=0) is None
+        await trio.sleep(0.5)
+        assert (await polling.receive(timeout=0)).message_id == "3"
+
+
 @pytest.mark.parametrize(("mode", "partitions"), [("shared", 1), ("shared", 4), ("ordered", 4)])
 async def test_idle_members_get_the_buffer_of_a_busy_member(autojump_clock, mode, partitions):
     attempts = []

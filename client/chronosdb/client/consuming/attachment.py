@@ -6,7 +6,7 @@ which let the node send more events, are combined too.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -66,9 +66,11 @@ class Attachment:
         #: The amount of the Credit message that is queued but not yet encoded.
         self._granting = 0
 
-    def subscribe(self, options: SubscriptionOptions, credits_: int, sink: Sink) -> ResponseFuture:
-        """Join the consumer group, and pass incoming deliveries to the callback `sink`."""
-        self.connection.bind(self.subscription, sink)
+    def subscribe(
+        self, options: SubscriptionOptions, credits_: int, sink: Sink, leave: Callable[[], object]
+    ) -> ResponseFuture:
+        """Join the consumer group; see `Connection.bind` for the callbacks."""
+        self.connection.bind(self.subscription, sink, leave)
         return self.connection.send_request(
             lambda request: m.Subscribe(
                 request,

@@ -48,6 +48,8 @@ class Inbox:
         self._shortened = Signal()
         #: The number of application tasks that wait for an event.
         self._waiting = 0
+        #: Whether the application found no event when it last asked. It may poll instead of waiting.
+        self._unserved = False
         #: Set when the nodes may need to be told that the application is idle.
         self.maybe_idle = anyio.Event()
         self._isolation = isolation or IsolationLock()
@@ -63,7 +65,8 @@ class Inbox:
     @property
     def is_idle(self) -> bool:
         """Whether the application could start an event now, and none is buffered."""
-        return self._waiting > 0 and not self._chunks and self._isolated is None
+        wants_event = self._waiting > 0 or self._unserved
+        return wants_event and not self._chunks and self._isolated is None
 
     def drop(self, account: NodeCredits) -> None:
         """Discard the events buffered from one node. They will be redelivered."""
@@ -151,6 +154,7 @@ class Inbox:
             self._hand_out(chunk, stop, now_s)
             taken.append(Slice(chunk, start, stop))
             limit -= stop - start
+        self._unserved = not taken
         return taken
 
     def settle(self, slices: Sequence[Slice]) -> None:

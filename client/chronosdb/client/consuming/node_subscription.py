@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
@@ -77,14 +78,17 @@ class NodeSubscription:
 
     def leave(self, cause: m.ReleaseCause = "interrupted") -> ResponseFuture | None:
         """Unsubscribe, releasing the buffered events and, with `cause`, the unfinished ones."""
-        attachment = self.attachment
-        for chunk in self._inbox.leases:
-            if chunk.attachment is attachment:
-                chunk.release(chunk.held(), cause)
+        reply = None if self.attachment is None else self._unsubscribe(self.attachment, cause)
         self.scope.cancel()
         self.detach()
         self._inbox.credits.remove(self.account)
-        return None if attachment is None else attachment.unsubscribe()
+        return reply
+
+    def _unsubscribe(self, attachment: Attachment, cause: m.ReleaseCause) -> ResponseFuture:
+        for chunk in self._inbox.leases:
+            if chunk.attachment is attachment:
+                chunk.release(chunk.held(), cause)
+        return attachment.unsubscribe()
 
     def stop_deliveries(self) -> None:
         """Take back the node's unused credits, while staying subscribed for acks and renewals."""
@@ -147,7 +151,8 @@ class NodeSubscription:
         # Set up first: deliveries can arrive in the same read as the confirmation.
         self.attachment = attachment
         granted = 0 if self._inbox.closing.is_set else self._inbox.credits.attach(self.account)
-        await attachment.subscribe(self._options, granted, receive).wait(m.Done)
+        leave = partial(self._unsubscribe, attachment, "interrupted")
+        await attachment.subscribe(self._options, granted, receive, leave).wait(m.Done)
         if self.attachment is attachment:  # False if `leave` was called meanwhile.
             self.confirmed = True
             self._inbox.maybe_idle.set()

@@ -7,6 +7,7 @@ Only `run` performs I/O. When the connection is lost, all requests in flight fai
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias
 
@@ -77,6 +78,10 @@ class Connection:
         self._now_ms = now_ms
         self._outbox = Outbox()
         self._sinks: dict[int, Sink] = {}
+        #: For each key of `_sinks`, a function that queues the requests to leave its group.
+        self._leavers: dict[int, Callable[[], object]] = {}
+        #: Whether a write is unfinished, so that the stream may end inside a frame.
+        self._writing = False
         #: Invariant: holds exactly the open replay streams; empty once the connection is lost.
         self._replays: dict[int, ReplaySink] = {}
         self._last_request = _NO_REQUEST
@@ -136,14 +141,19 @@ class Connection:
         if self._loss is None:
             self._outbox.push(lambda: self._encode(make()))
 
-    def bind(self, subscription: int, sink: Sink) -> None:
-        """Register the callback `sink` to receive the events delivered for a subscription id."""
+    def bind(self, subscription: int, sink: Sink, leave: Callable[[], object]) -> None:
+        """Register the callback `sink` to receive the events delivered for a subscription id.
+
+        `leave` is called if the client closes or is cancelled while the subscription is open.
+        """
         assert subscription not in self._sinks, "the subscription id is already in use"
         self._sinks[subscription] = sink
+        self._leavers[subscription] = leave
 
     def unbind(self, subscription: int) -> None:
         """Discard further deliveries for `subscription`."""
         self._sinks.pop(subscription, None)
+        self._leavers.pop(subscription, None)
 
     def bind_replay(self, stream: int, sink: ReplaySink) -> None:
         """Register a callback for the messages of one replay (a stream of stored events).
@@ -206,6 +216,7 @@ class Connection:
         for reply in pending.values():
             reply.resolve(to_failed(error))
         self._sinks.clear()
+        self._leavers.clear()
         replays, self._replays = self._replays, {}
         for stream, sink in replays.items():
             sink(m.ReplayEnd(stream, error.code, error.message, error.retryable, error.details))
@@ -219,7 +230,11 @@ class Connection:
             async with anyio.create_task_group() as tasks:
                 for pump in (self._read, self._write, self._keep_alive):
                     tasks.start_soon(self._until_lost, pump, tasks.cancel_scope)
+        except anyio.get_cancelled_exc_class():
+            await self._write_after_cancellation()
+            raise
         finally:
+            self._outbox.abandon()
             self._lose(client_closed())
             await anyio.aclose_forcefully(self._stream)
 
@@ -233,6 +248,7 @@ class Connection:
         self.closed_by_client = True
         if self._pending and anyio.current_time() > self._received_s + FLUSH_S:
             discard_unsent_on_close(self._stream)
+        self._leave_groups()
         queued = self._outbox.take_nowait()
         self._outbox.push(queued + self._session.send(m.Closing("the client is done")))
         self._lose(error or client_closed())
@@ -243,6 +259,26 @@ class Connection:
         """Close a connection whose reader and writer tasks were never started."""
         self._lose(error)
         await anyio.aclose_forcefully(self._stream)
+
+    def _leave_groups(self) -> None:
+        """End the open subscriptions in order. The node would take a mere disconnect for a crash."""
+        for leave in list(self._leavers.values()):
+            leave()
+
+    async def _write_after_cancellation(self) -> None:
+        """Send the last acks and releases, although the writer was cancelled with the consumers."""
+        if self._writing or (self._loss is not None and not self.closed_by_client):
+            return
+        self._leave_groups()
+        data = self._outbox.take_nowait()
+        self._lose(client_closed())
+        if data:
+            with (
+                anyio.move_on_after(FLUSH_S, shield=True),
+                suppress(ConnectionLost),
+                stream_errors("sending"),
+            ):
+                await self._stream.send(data)
 
     async def _until_lost(
         self, pump: Callable[[], Awaitable[None]], scope: anyio.CancelScope
@@ -265,7 +301,10 @@ class Connection:
     async def _write(self) -> None:
         with stream_errors("sending"):
             while True:
-                await self._stream.send(await self._outbox.take(WRITE_BYTES))
+                data = await self._outbox.take(WRITE_BYTES)
+                self._writing = True
+                await self._stream.send(data)
+                self._writing = False
                 self._sent_s = anyio.current_time()
 
     async def _keep_alive(self) -> None:

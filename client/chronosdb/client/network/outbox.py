@@ -69,6 +69,11 @@ class Outbox:
             self._filled = anyio.Event()
         return taken[0] if len(taken) == 1 else b"".join(taken)
 
+    def abandon(self) -> None:
+        """Stop `idle` from waiting, because the writer has ended."""
+        if self._idle is not None:
+            self._idle.set()
+
     async def idle(self) -> None:
         """Wait until all queued frames have been written to the connection."""
         if self._frames or not self._waiting:
