@@ -7,7 +7,7 @@ import random
 import select
 import time
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from bench.load import HOUR_MS, Load, now_ms, scatter
@@ -54,10 +54,10 @@ async def drain(peer: Peer, count: int) -> Spent:
         return watch.spent()
 
 
-async def publish_singles(peer: Peer, callers: int, pace: Pace) -> Singles:
+async def publish_singles(open_lane: Callable[[], Lane], callers: int, pace: Pace) -> Singles:
     """Publish single events, each on the next idle one of `callers` connections."""
     singles = Singles()
-    lanes = [peer.lane() for _ in range(callers)]
+    lanes = [open_lane() for _ in range(callers)]
     try:
         time.sleep(max(0, pace.start_ms - now_ms()) / 1000)  # noqa: ASYNC251 - see above
         _Callers(lanes, singles).work(pace.turns_ns())

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from concurrent.futures import Future
 from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -13,7 +14,7 @@ from bench.errors import BenchError
 from bench.lab import Lab, free_ports
 from bench.load import Load
 from bench.node_process import NodeProcess
-from bench.peers import clients
+from bench.peers import clients, native
 from bench.peers.peer import Peer
 from bench.peers.server import Server
 from bench.publishing import Pace, Singles
@@ -28,7 +29,7 @@ class Serving(Protocol):
         """Publish a load and return the client's elapsed and CPU time."""
 
     def singles(self, callers: int, pace: Pace) -> Singles:
-        """Store events one by one."""
+        """Publish single events on `callers` connections."""
 
     def receive(self, count: int, until_ms: int) -> Future[Receipts]:
         """Start consuming in the background."""
@@ -65,7 +66,7 @@ class Contestant(Protocol):
 
 
 class Ours:
-    """ChronosDB with default settings and the public client library."""
+    """ChronosDB with default settings. All work but `singles` uses the public client library."""
 
     name = "ChronosDB"
     slow = False
@@ -96,7 +97,9 @@ class _OurNode:
 
     def singles(self, callers: int, pace: Pace) -> Singles:
         address = self.process.address
-        return self._lab.run(publishing.publish_singles, address, "bench", callers, pace)
+        self._lab.run(publishing.make_topic, address, Load("bench", 1, None))
+        lane = partial(native.lane, int(address.rpartition(":")[2]), "bench")
+        return self._lab.run(clients.publish_singles, lane, callers, pace)
 
     def receive(self, count: int, until_ms: int) -> Future[Receipts]:
         address = self.process.address
@@ -156,7 +159,7 @@ class _TheirServer:
         return self._lab.run(clients.publish, self._peer, load)
 
     def singles(self, callers: int, pace: Pace) -> Singles:
-        return self._lab.run(clients.publish_singles, self._peer, callers, pace)
+        return self._lab.run(clients.publish_singles, self._peer.lane, callers, pace)
 
     def receive(self, count: int, until_ms: int) -> Future[Receipts]:
         return self._lab.start(clients.receive, self._peer, count, until_ms)

@@ -72,11 +72,33 @@ def sustained(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
 def latency(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
     """Build the latency workload: single events published at a fixed rate."""
     title = (
-        f"single events, {SINGLE_RATE:,}/s offered, {SINGLE_CALLERS} publishers: from send to ack"
-        " (one client of ChronosDB shares one connection, the peers have one for each publisher)"
+        f"single publishes on {SINGLE_CALLERS} connections at {SINGLE_RATE:,}/s: from send to ack"
     )
-    events = int(scale * SINGLE_RATE * SINGLE_S)
-    return [_piece("latency", title, _latency, contestants, events, columns=[*SPREAD, "events/s"])]
+    return [_singles("latency", title, SINGLE_RATE, contestants, scale)]
+
+
+def connections(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
+    """Build the workload in which each connection publishes again as soon as it has its ack."""
+    title = f"single publishes on {SINGLE_CALLERS} connections, as fast as they are acked"
+    return [_singles("connections", title, None, contestants, scale)]
+
+
+def _singles(
+    name: str,
+    title: str,
+    rate: int | None,
+    contestants: Sequence[Contestant],
+    scale: float,
+) -> Piece:
+    def measure(contestant: Contestant, duration_ms: int, lab: Lab) -> Figures:
+        with contestant.serving(lab, durable=True) as server:
+            pace = Pace(now_ms() + LEAD_MS, duration_ms / 1000, rate)
+            singles = server.singles(SINGLE_CALLERS, pace)
+        return {**spread(singles.ack_ms()), "events/s": singles.per_second()}
+
+    columns = [*SPREAD, "events/s"] if rate else ["events/s", *SPREAD]
+    duration_ms = int(scale * SINGLE_S * 1000)
+    return _piece(name, title, measure, contestants, duration_ms, columns=columns, fewer=False)
 
 
 def lateness(contestants: Sequence[Contestant], scale: float) -> list[Piece]:
@@ -164,13 +186,6 @@ def _publish(
     return {"events/s": events / spent.wall_s, "client CPU µs/event": spent.cpu_s / events * 1e6}
 
 
-def _latency(contestant: Contestant, events: int, lab: Lab) -> Figures:
-    with contestant.serving(lab, durable=True) as server:
-        pace = Pace(now_ms() + LEAD_MS, events / SINGLE_RATE, SINGLE_RATE)
-        singles = server.singles(SINGLE_CALLERS, pace)
-    return {**spread(singles.ack_ms()), "events/s": singles.per_second()}
-
-
 def _lateness(rate: int, contestant: Contestant, events: int, lab: Lab) -> Figures:
     receipts = _fired(contestant, events, int(events / rate * 1000), lab)
     return {**receipts.violations(events), **curve(receipts.late_ms())}
@@ -251,6 +266,7 @@ WORKS: Final[Mapping[str, Callable[[Sequence[Contestant], float], list[Piece]]]]
     "publish": publish,
     "sustained": sustained,
     "latency": latency,
+    "connections": connections,
     "lateness": lateness,
     "burst": burst,
     "scattered": scattered,
