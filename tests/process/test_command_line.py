@@ -84,7 +84,7 @@ async def test_user_errors_are_reported_in_one_line(start_node: StartNode) -> No
 
 @pytest.mark.slow
 async def test_ctrl_c_ends_a_command_that_waits_for_stdin(start_node: StartNode) -> None:
-    """The command exits silently with 130. Lines already read are published."""
+    """The command exits with 130 and says how to resume. Lines already read are published."""
     node = await start_node()
     await chronos("topic", "create", "orders", node=node)
     script = str(Path(sys.executable).with_name("chronos"))
@@ -100,7 +100,7 @@ async def test_ctrl_c_ends_a_command_that_waits_for_stdin(start_node: StartNode)
                 await anext(events)
         process.send_signal(signal.SIGINT)
         assert await trio.to_thread.run_sync(process.wait, 20) == 130
-        assert process.stderr.read() == b""
+        assert process.stderr.read().startswith(b"It is safe to run the import again")
 
 
 @pytest.mark.slow

@@ -91,5 +91,6 @@ def test_the_ipv6_wildcard_accepts_both_ip_versions_on_every_port():
     assert subprocess.call([*isolated, sys.executable, "-c", BOTH_IP_VERSIONS]) == 0
 
 
-def test_the_documented_unit_pulls_in_the_network_that_it_waits_for():
-    assert "Wants=network-online.target\nAfter=network-online.target" in read("docs/operations.md")
+def test_the_systemd_unit_pulls_in_the_network_that_it_waits_for():
+    unit = read("configs/systemd/chronosdb.service")
+    assert "Wants=network-online.target\nAfter=network-online.target" in unit

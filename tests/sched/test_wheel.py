@@ -229,7 +229,8 @@ def test_timers_in_a_nested_ring_and_its_tail_expire_in_order():
     assert [keys for [(_, keys)] in fired] == [0, 1, 3, 2]
 
 
-def test_no_slot_is_ever_opened_with_more_than_a_tail_of_timers(monkeypatch):
+@pytest.mark.parametrize(("batch", "buffered"), [(5, 0), (20, 4096)])
+def test_no_step_moves_more_than_a_tail_and_a_buffer_of_timers(monkeypatch, batch, buffered):
     moved: list[int] = []
     place = Level.place
 
@@ -240,11 +241,11 @@ def test_no_slot_is_ever_opened_with_more_than_a_tail_of_timers(monkeypatch):
     monkeypatch.setattr(Level, "place", spy)
     wheel = Wheel(0, tail_max=100)
     due_ms = np.random.default_rng(4).integers(1 << 24, (1 << 24) + (1 << 20), 20_000)
-    for start in range(0, 20_000, 20):
-        wheel.insert(due_ms[start : start + 20], np.arange(start, start + 20))
+    for start in range(0, 20_000, batch):
+        wheel.insert(due_ms[start : start + batch], np.arange(start, start + batch))
     while len(wheel):
         expire(wheel, wheel.next_wakeup_ms() or 0)
-    assert max(moved) <= 120
+    assert max(moved) <= 100 + buffered + batch
 
 
 def test_a_cut_keeps_about_the_requested_number_of_earliest_timers():

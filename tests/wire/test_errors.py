@@ -6,7 +6,11 @@ import pytest
 
 from chronosdb.wire import errors as e
 
-KINDS = [*e.ChronosError.__subclasses__(), e.TlsError]
+KINDS = [
+    kind
+    for kind in vars(e).values()
+    if isinstance(kind, type) and e.ChronosError in kind.__mro__[1:]
+]
 
 
 @pytest.mark.parametrize("kind", KINDS)

@@ -10,8 +10,7 @@ from chronosdb.wire import messages as m
 KINDS = {*get_args(m.ClientMessage), *get_args(m.ServerMessage)}
 
 
-def test_tags_are_unique_and_fit_in_one_byte() -> None:
-    """A tag up to 127 is one byte, which is where the size check looks for it."""
+def test_tags_are_unique_and_below_those_of_peer_messages() -> None:
     tags = [kind.__struct_config__.tag for kind in KINDS]
     assert len(set(tags)) == len(tags)
     assert all(0 < tag < 200 for tag in tags)  # Peer messages start at 200.

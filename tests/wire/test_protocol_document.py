@@ -10,10 +10,10 @@ import pytest
 from chronosdb.wire import Role, Row, Session, encode_batch, limits, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
-from chronosdb.wire.errors import ChronosError, TlsError
 from chronosdb.wire.frames import frame
 from tests.tidy.repository import read
 from tests.wire.protocol_rows import row_of, struct_of, structs_in
+from tests.wire.test_errors import KINDS as ERRORS
 
 TEXT = read("docs/protocol.md")
 BY_CLIENT = {*get_args(m.ClientMessage)}
@@ -81,10 +81,7 @@ def test_large_tags_are_documented() -> None:
 
 
 def test_documented_error_codes_match_the_code() -> None:
-    expected = {
-        kind.code: "yes" if kind.retryable else "no"
-        for kind in (*ChronosError.__subclasses__(), TlsError)
-    }
+    expected = {kind.code: "yes" if kind.retryable else "no" for kind in ERRORS}
     assert {row[0]: row[1] for row in table_under("Errors and retries")} == expected
 
 

@@ -139,7 +139,7 @@ class CommittedRange(Struct, frozen=True, array_like=True):
     epoch: Count
 
 
-class LocateReplay(Message, frozen=True, array_like=True, tag=215):
+class LocateReplay(Message, frozen=True, array_like=True, tag=192):
     """Ask a partition's leader where a replay starts and ends, and which followers can serve it.
 
     The fields have the same meaning as in `Replay`. No stream is opened.
@@ -153,7 +153,7 @@ class LocateReplay(Message, frozen=True, array_like=True, tag=215):
     place: ReplayPlace | None
 
 
-class ReplayLocated(Answer, frozen=True, array_like=True, tag=216):
+class ReplayLocated(Answer, frozen=True, array_like=True, tag=193):
     """The bounds of a replay, and the client addresses of the in-sync followers, shuffled."""
 
     place: ReplayPlace
@@ -161,7 +161,7 @@ class ReplayLocated(Answer, frozen=True, array_like=True, tag=216):
     followers: list[str]
 
 
-class FollowerReplay(Replay, frozen=True, array_like=True, tag=217):
+class FollowerReplay(Replay, frozen=True, array_like=True, tag=194):
     """Open a replay stream on a follower, with `place` and `committed` from `ReplayLocated`.
 
     The follower sends nothing until it has applied the leader's committed records. `follow` must be

@@ -377,7 +377,7 @@ class Dispatcher:
     ) -> bool:
         """Tell whether a member holds all these (start, stop, attempt) leases.
 
-        The leases then last for a while, so that none expires while a transaction is written.
+        If so, the leases are extended, so that none expires while a transaction is written.
         """
         group = self._groups.get(name)
         if group is None or since_ms not in {0, group.saved.since_ms}:

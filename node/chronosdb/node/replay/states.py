@@ -29,7 +29,7 @@ def state_column(history: History, offsets: Int64s, *, in_publish_order: bool) -
 
 
 def due_column(history: History, offsets: Int64s, batch: EventBatch) -> bytes:
-    """Encode `Replayed.due` for the events of `batch`, whose `offsets` are ascending."""
+    """Encode the latest due times of the events in `batch`, whose `offsets` are ascending."""
     moved = history.state.timers.dues_between(int(offsets[0]), int(offsets[-1]) + 1)
     if not moved:
         return b""

@@ -230,7 +230,7 @@ def _is_in(offsets: Int64s, wanted: Int64s) -> NDArray[np.bool_]:
 
 
 def _load(store: KeyValue, prefix: bytes, number: int) -> Due:
-    """Read two columns: a page's minutes or days and counts, or a block's minutes and offsets."""
+    """Read a stored row as two columns: times, and either event counts or offsets."""
     raw = store.get(prefix + number.to_bytes(8))
     return NOTHING if raw is None else timer_row.unpacked(raw)
 
