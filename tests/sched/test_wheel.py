@@ -245,7 +245,7 @@ def test_no_step_moves_more_than_a_tail_and_a_buffer_of_timers(monkeypatch, batc
         wheel.insert(due_ms[start : start + batch], np.arange(start, start + batch))
     while len(wheel):
         expire(wheel, wheel.next_wakeup_ms() or 0)
-    assert max(moved) <= 100 + buffered + batch
+    assert max(moved) <= 120 + buffered
 
 
 def test_a_cut_keeps_about_the_requested_number_of_earliest_timers():
