@@ -21,7 +21,7 @@ RECORDS = [
     record(b"v" * 200, key=b"k", schedule_ts=1_900_000_000_000),
     record(None, key=b"", timestamp=5, event_id="a"),
     record(headers=[("a", b"\xff"), ("a", None), ("kafka.headers", b"")], delay_ms=5),
-    record(schedule_ts="2030-01-01T00:00:00Z"),
+    record(schedule_ts="2030-01-01T00:00:00Z", timestamp=1_800_000_000_000),
 ]
 TOPICS = {"topics": [{"name": "t", "topic": "t", "partitions": [{}]}]}
 #: An input's first byte selects one of these.
@@ -77,7 +77,10 @@ def run_records(data: bytes) -> Feature:
 
 def run_meta(data: bytes) -> Feature:
     """Any meta that a native client publishes must be readable by Kafka consumers."""
-    [found] = records_in(encode(EventBatch(encode_batch([Row(b"id", 1, b"", data, b"")]))))
+    row = Row(b"id", 1, b"", data, b"")
+    [found] = records_in(encode(EventBatch(encode_batch([row]))))
+    last = records_in(encode(EventBatch(encode_batch([row] * 32))))[-1]  # Takes the shortcut.
+    assert (last.timestamp, last.headers) == (found.timestamp, found.headers)
     return min(len(found.headers), 5), found.timestamp == 1
 
 

@@ -9,11 +9,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field
+from io import BytesIO
 from itertools import accumulate, repeat
-from operator import add, itemgetter, sub
-from typing import Any, Final
+from operator import add, contains, itemgetter
+from typing import Any, Final, TypeAlias
 
 import msgspec
+import numpy as np
 
 from chronosdb.client.meta import decode_meta
 from chronosdb.node.api.fired_log import FiredEvents
@@ -41,8 +43,16 @@ from chronosdb.wire.unreadable import UNREADABLE
 #: The size of one step, which bounds how long timers wait for the event loop.
 _STEP_BYTES: Final = 256 * 1024
 _STEP_RECORDS: Final = 1024
+#: Fewer events do not repay the setup of array operations.
+_UNIFORM_MIN: Final = 32
+
+#: One field of each record in a step. A single `bytes` stands for the same value in all of them.
+_Column: TypeAlias = bytes | Iterable[bytes]
 
 _decode_meta = msgspec.msgpack.Decoder(dict[str, Any]).decode
+_encode = msgspec.msgpack.Encoder().encode
+#: A produced record's meta ends with this name and type marker, and a 64-bit timestamp.
+_BEFORE_TIMESTAMP: Final = _encode(TIMESTAMP) + b"\xcf"
 
 
 class _Varints(dict[int, bytes]):
@@ -71,32 +81,28 @@ class _Columns:
 
     def add(self, index: int, batch: EventBatch, start: int, stop: int) -> None:
         """Append rows of a batch. `index` is the offset delta of the first."""
-        base = batch.body_ends[start]
-        data = batch.blob[base : batch.body_ends[stop]].tobytes()
-        keys, metas, values = self.keys, self.metas, self.values
-        for end, key_size, meta_size, value_size in zip(
-            batch.body_ends[start + 1 : stop + 1],
-            batch.key_len[start:stop],
-            batch.meta_len[start:stop],
-            batch.payload_len[start:stop],
-            strict=True,
-        ):
-            value_at = end - base - value_size
-            meta_at = value_at - meta_size
-            keys.append(data[meta_at - key_size : meta_at] if key_size else b"")
-            metas.append(data[meta_at:value_at])
-            values.append(data[value_at : end - base])
+        data = batch.blob[batch.body_ends[start] : batch.body_ends[stop]]
+        sizes = [0] * (4 * (stop - start))
+        if batch.expiry_len:
+            sizes[0::4] = batch.expiry_len[start:stop]
+        sizes[1::4] = batch.key_len[start:stop].tolist()
+        sizes[2::4] = batch.meta_len[start:stop].tolist()
+        sizes[3::4] = batch.payload_len[start:stop].tolist()
+        parts = list(map(BytesIO(data).read, sizes))
+        self.keys += parts[1::4]
+        self.metas += parts[2::4]
+        self.values += parts[3::4]
         self.indices += range(index, index + stop - start)
         self.sources.append((batch, start, stop))
         self.nbytes += len(data)
 
-    def ids(self) -> Iterator[bytes]:
-        """Yield the message ids."""
+    def ids(self) -> list[bytes]:
+        """Return the message ids."""
+        ids: list[bytes] = []
         for batch, start, stop in self.sources:
             is_most = 4 * (stop - start) > batch.count
-            yield from (
-                batch.ids()[start:stop] if is_most else map(batch.message_id, range(start, stop))
-            )
+            ids += batch.ids()[start:stop] if is_most else map(batch.message_id, range(start, stop))
+        return ids
 
 
 class RecordEncoder:
@@ -108,7 +114,8 @@ class RecordEncoder:
     def __init__(self, events: FiredEvents, limit: int) -> None:
         self._events = events
         self._room = limit - PREFIX.size - HEADER.size
-        self._records: list[bytes] = []
+        #: Each record's length and body, alternately.
+        self._pieces: list[bytes] = []
         self._timestamps: list[int] = []
         #: The number of positions that the batch covers.
         self.positions = len(events.due_ms)
@@ -116,7 +123,7 @@ class RecordEncoder:
     @property
     def count(self) -> int:
         """The number of records in the batch."""
-        return len(self._records)
+        return len(self._timestamps)
 
     def steps(self) -> Iterator[None]:
         """Encode the records, pausing between steps."""
@@ -142,45 +149,54 @@ class RecordEncoder:
         """Return the batch. It names no leader epoch, because offsets never change."""
         times = self._timestamps or [-1]
         header = BatchHeader(0, self.positions - 1, times[0], max(times), -1, -1, -1, self.count)
-        body = b"".join([HEADER.pack(*header), *self._records])
+        body = b"".join([HEADER.pack(*header), *self._pieces])
         length = PREFIX.size - UNCOUNTED_BYTES + len(body)
         return PREFIX.pack(self._events.start, length, -1, MAGIC, crc32c(body)) + body
 
     def _add(self, columns: _Columns) -> bool:
         """Encode the events of one step; return False if some did not fit."""
-        try:
-            metas = [_decode_meta(raw) if raw else {} for raw in columns.metas]
-        except UNREADABLE:
-            metas = list(map(decode_meta, columns.metas))
-        timestamps = self._take_timestamps(columns, metas)
+        timestamps, fields = self._fields(columns)
         base = (self._timestamps or timestamps)[0]
-        keys, values = (
-            zip(columns.keys, metas, strict=True),
-            zip(columns.values, metas, strict=True),
+        deltas = {time: _VARINT[time - base] for time in set(timestamps)}
+        bodies = _join(
+            [b"\0", map(deltas.__getitem__, timestamps), map(_varint, columns.indices), *fields]
         )
-        fields = zip(
-            repeat(b"\0"),
-            map(_varint, map(sub, timestamps, repeat(base))),
-            map(_varint, columns.indices),
-            [_varint(len(key)) if key or EMPTY_KEY in meta else _NULL for key, meta in keys],
-            columns.keys,
-            [_varint(len(v)) if v or NULL_VALUE not in meta else _NULL for v, meta in values],
-            columns.values,
-            *_header_columns(metas),
-            strict=False,
-        )
-        bodies = list(map(b"".join, fields))
-        records = list(map(add, map(_varint, map(len, bodies)), bodies))
-        count, size = len(records), sum(map(len, records))
+        lengths = list(map(_varint, map(len, bodies)))
+        count, size = len(bodies), len(b"".join(lengths)) + sum(map(len, bodies))
         if size > self._room:
-            count = bisect_right(list(accumulate(map(len, records))), self._room)
-            count = count if self._records else max(1, count)
+            ends = accumulate(map(add, map(len, lengths), map(len, bodies)))
+            count = max(bisect_right(list(ends), self._room), 0 if self._pieces else 1)
         self._room -= size
-        self._records += records[:count]
+        pieces = [b""] * (2 * count)
+        pieces[0::2], pieces[1::2] = lengths[:count], bodies[:count]
+        self._pieces += pieces
         self._timestamps += timestamps[:count]
-        if count < len(records):
+        if count < len(bodies):
             self.positions = columns.indices[count]
-        return count == len(records)
+        return count == len(bodies)
+
+    def _fields(self, columns: _Columns) -> tuple[list[int], list[_Column]]:
+        """Return the timestamps, and the encoded keys, values and headers."""
+        keys, values = columns.keys, columns.values
+        metas: list[dict[str, Any]] = []
+        headers: list[_Column]
+        if (uniform := _convert_uniform(columns.metas)) is not None:
+            timestamps, headers = uniform[0], [uniform[1]]
+        elif any(columns.metas):
+            metas = _decode_metas(columns.metas)
+            timestamps, headers = self._take_timestamps(columns, metas), _header_columns(metas)
+        else:
+            due_ms = self._events.due_ms
+            timestamps = [max(0, due_ms[i]) for i in columns.indices]
+            headers = [_VARINT[1], _field(EVENT_ID), *_with_lengths(columns.ids())]
+        key_fields, value_fields = _with_lengths(keys, empty=_NULL), _with_lengths(values)
+        if not all(keys) and any(map(contains, metas, repeat(EMPTY_KEY))):
+            pairs = zip(keys, metas, strict=True)
+            key_fields = [[_field(k if k or EMPTY_KEY in meta else None) for k, meta in pairs]]
+        if not all(values) and any(map(contains, metas, repeat(NULL_VALUE))):
+            pairs = zip(values, metas, strict=True)
+            value_fields = [[_field(None if not v and NULL_VALUE in m else v) for v, m in pairs]]
+        return timestamps, [*key_fields, *value_fields, *headers]
 
     def _take_timestamps(self, columns: _Columns, metas: list[dict[str, Any]]) -> list[int]:
         """Remove and return the timestamps. A native event gets its due time, and its id as a header."""
@@ -193,18 +209,77 @@ class RecordEncoder:
         return times
 
 
-def _header_columns(metas: list[dict[str, Any]]) -> list[Iterable[bytes]]:
+def _convert_uniform(metas: list[bytes]) -> tuple[list[int], list[bytes]] | None:
+    """Return the timestamps and encoded headers of produced records, without decoding each meta.
+
+    Return None unless all have the same header names, with values of the same types and lengths.
+    """
+    first, count = metas[0], len(metas)
+    if count < _UNIFORM_MIN or set(map(len, metas)) != {len(first)}:
+        return None
+    meta = decode_meta(first)
+    meta.pop(TIMESTAMP, None)
+    # The marker of a msgpack map with up to 15 entries.
+    stored, encoded, spans = bytes([0x81 + min(len(meta), 14)]), _VARINT[len(meta)], []
+    for name, value in meta.items():
+        if name in RESERVED or not isinstance(value, str | bytes):
+            return None
+        stored += _encode(name) + _encode(value)
+        encoded += _field(name) + _field(value)
+        size = len(value.encode() if isinstance(value, str) else value)
+        spans.append((len(stored) - size, len(encoded) - size, size))
+    if first[:-8] != stored + _BEFORE_TIMESTAMP:
+        return None
+    rows = np.frombuffer(bytearray().join(metas), np.uint8).reshape(count, -1)
+    headers = np.tile(np.frombuffer(encoded, np.uint8), (count, 1))
+    times = rows[:, -8:].copy().view(">u8").ravel()
+    for source, target, size in spans:
+        headers[:, target : target + size] = rows[:, source : source + size]
+        rows[:, source : source + size] = 0
+    if times.max() > MAX_TIME_MS or (rows[:, :-8] != rows[0, :-8]).any():
+        return None
+    return times.tolist(), headers.view(f"V{len(encoded)}").ravel().tolist()
+
+
+def _decode_metas(encoded: list[bytes]) -> list[dict[str, Any]]:
+    try:
+        return list(map(_decode_meta, encoded))
+    except UNREADABLE:  # Some are empty or malformed.
+        return list(map(decode_meta, encoded))
+
+
+def _with_lengths(values: list[bytes], empty: bytes = _VARINT[0]) -> list[_Column]:
+    """Return the columns of length-prefixed values. `empty` is the prefix of an empty one."""
+    sizes = list(map(len, values))
+    if sizes.count(sizes[0]) == len(sizes):
+        return [_VARINT[sizes[0]], values] if sizes[0] else [empty]
+    prefixes = {size: _VARINT[size] for size in set(sizes)} | {0: empty}
+    return [map(prefixes.__getitem__, sizes), values]
+
+
+def _join(columns: list[_Column]) -> list[bytes]:
+    """Concatenate the fields of each record."""
+    merged = columns[:1]
+    for column in columns[1:]:
+        if isinstance(column, bytes) and isinstance(last := merged[-1], bytes):
+            merged[-1] = last + column
+        else:
+            merged.append(column)
+    fields = [repeat(column) if isinstance(column, bytes) else column for column in merged]
+    return list(map(b"".join, zip(*fields, strict=False)))
+
+
+def _header_columns(metas: list[dict[str, Any]]) -> list[_Column]:
     """Return columns that add up to each event's encoded headers. Usually all have the same names."""
     names, *others = set(map(tuple, metas))
     if others or not RESERVED.isdisjoint(names):
         return [map(_headers, metas)]
-    columns: list[Iterable[bytes]] = [repeat(_varint(len(names)))]
+    columns: list[_Column] = [_VARINT[len(names)]]
     for name in names:
         values = list(map(itemgetter(name), metas))
-        columns.append(repeat(_field(name)))
+        columns.append(_field(name))
         if (types := set(map(type, values))) in ({str}, {bytes}):
-            encoded = list(map(str.encode, values)) if str in types else values
-            columns += map(_varint, map(len, encoded)), encoded
+            columns += _with_lengths(list(map(str.encode, values)) if str in types else values)
         else:
             columns.append(map(_field, values))
     return columns
