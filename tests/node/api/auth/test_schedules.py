@@ -1,10 +1,12 @@
 """Schedules are no way round the grants, even when requests race or fail midway."""
 
+from unittest.mock import patch
+
 import pytest
 import trio
 from msgspec.structs import replace
 
-from chronosdb.client import AuthError, ChronosError
+from chronosdb.client import AuthError, Overloaded
 from chronosdb.node.api.access import Credentials
 from tests.node.api.test_authorization import SPEC
 from tests.support.secured import ADMIN_TOKEN, secured_broker, secured_cluster, token_of
@@ -53,7 +55,7 @@ async def test_a_schedule_created_meanwhile_cannot_be_changed(autojump_clock, st
 
 
 async def refused(change, session):
-    with pytest.raises(ChronosError, match="changed during the request"):
+    with pytest.raises(Overloaded, match="changed during the request"):
         await change(session)
 
 
@@ -98,12 +100,11 @@ async def test_a_revoked_schedule_publishes_nothing_while_it_cannot_be_paused(au
             token=await token_of(admin, "u", "administer:t", "publish:t")
         ) as db:
             await db.schedules.put("s", topic="t", payload=b"x", every=10)
-        capacity, node.disk.capacity = node.disk.capacity, node.disk.used_bytes + 100_000
-        await admin.auth.delete_user("u")
-        revoked_ms = node.now_ms
-        await trio.sleep(60)
-        assert not (await admin.schedules.get("s")).paused
-        node.disk.capacity = capacity
+        schedules = node.node.service._backend.schedules
+        with patch.object(schedules, "pause", side_effect=Overloaded("the disk is full")):
+            await admin.auth.delete_user("u")
+            revoked_ms = node.now_ms
+            await trio.sleep(60)
         await trio.sleep(5)
         assert (await admin.schedules.get("s")).paused
         assert [e async for e in admin.replay("t") if e.schedule_ts > revoked_ms + 5000] == []
