@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from chronosdb.node.frontends.http import call
 from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, standalone_api
 
 G = "/topics/t/groups/g"
@@ -168,3 +169,22 @@ async def test_dead_letters_are_listed_retried_and_purged(autojump_clock, start)
         assert (await api.post(LETTERS + "/purge", ids=ids(events[4:8])))["count"] == 4
         [left] = await api.pages(LETTERS, "dead_letters")
         assert left["failure"]["message_id"] == events[8]["message_id"]
+
+
+async def test_a_continued_retry_leaves_letters_that_failed_again(autojump_clock, monkeypatch):
+    async with standalone_api(autojump_clock) as (api, _):
+
+        async def fail_all():
+            await settle(api, "nack", await pull(api, limit=1000), dead_letter=True)
+            await trio.sleep(1)
+
+        await publish(api, 300, key="k")
+        await fail_all()
+        monkeypatch.setattr(call, "_WORK_S", 0)
+        retried, cursor = 0, ""
+        while cursor is not None and retried <= 300:
+            done = await api.post(LETTERS + "/retry", all=True, cursor=cursor)
+            retried, cursor = retried + done["count"], done["next"]
+            await fail_all()
+        assert retried == 300
+        await api.post(LETTERS + "/retry", 400, all=True, cursor="1.")

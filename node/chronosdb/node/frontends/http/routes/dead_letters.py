@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from array import array
 from collections import deque
 from collections.abc import Awaitable, Callable
@@ -141,8 +142,12 @@ async def _change(
     call.require(Action.CHANGE, dead_letter_topic(topic))
     partitions, result, ids = await _partitions(call, topic), Affected(), selection.ids
     read = partial(_read, call, topic, selection, limit=MAX_RETRY_IDS, max_payload=0)
-    #: A retried event that fails again during this request is left alone.
+    began_ms, cursor = _continued(selection.cursor) if selection.cursor else (call.now_ms(), "")
     changed: set[tuple[str, str]] = set()
+
+    def may_have_failed_again(letter: DeadLetter) -> bool:
+        """Such a letter is left alone, or a retry might never end."""
+        return letter.published_ts >= began_ms and (bool(cursor) or _origin(letter) in changed)
 
     async def step(partition: int, position: int | None) -> int | None:
         chunk = await read(partition, position)
@@ -150,7 +155,7 @@ async def _change(
             letter
             for letter in (row.convert() for row in chunk.rows)
             if (ids is None or ids & {letter.message_id, _origin(letter)[1]})
-            and not (letter.published_ts >= began_ms and _origin(letter) in changed)
+            and not may_have_failed_again(letter)
         ]
         skipped = 0
         if letters and not selection.dry_run:
@@ -160,9 +165,16 @@ async def _change(
         result.skipped += skipped
         return chunk.next
 
-    began_ms = call.now_ms()
-    result.stop_at(await _LISTING.walk(call, partitions, step, selection.cursor))
+    rest = await _LISTING.walk(call, partitions, step, cursor)
+    result.stop_at(rest and f"{began_ms}.{rest}")
     return result
+
+
+def _continued(cursor: str) -> tuple[int, str]:
+    """Split a change's cursor into the time of its first request and the listing's cursor."""
+    if (match := re.fullmatch(r"([0-9]{1,18})\.(.+)", cursor)) is None:
+        raise InvalidArgument("invalid cursor: pass the `next` of this change's previous response")
+    return int(match[1]), match[2]
 
 
 def _origin(letter: DeadLetter) -> tuple[str, str]:
