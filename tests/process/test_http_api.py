@@ -114,6 +114,21 @@ async def test_tokens_certificates_hosts_and_limits_apply_over_tls(tmp_path, wor
 
 
 @pytest.mark.soak
+async def test_one_worker_serves_the_timeline_while_other_requests_rotate(tmp_path):
+    async with serving(tmp_path, 2) as node, client(node.http) as http:
+        servers = {(await http.get("/cluster")).json()["answered_by"] for _ in range(2)}
+        assert len(servers) == 2
+        await until(
+            http, "/timeline", lambda _: True
+        )  # The workers agree on a feature level first.
+        history = (await until(http, "/timeline", lambda timeline: timeline["activity"]))[
+            "activity"
+        ]
+        for _ in range(2):
+            assert (await http.get("/timeline")).json()["activity"][:1] == history[:1]
+
+
+@pytest.mark.soak
 async def test_events_pulled_from_a_killed_node_are_acked_on_another(tmp_path):
     cluster = Cluster(tmp_path, ("--http", "127.0.0.1:0"))
     async with cluster.running():

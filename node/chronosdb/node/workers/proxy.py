@@ -29,6 +29,8 @@ _REUSE_S: Final = 2.0
 _IDLE_MAX: Final = 32
 _CHUNK_BYTES: Final = 65_536
 _REQUEST_HEADERS: Final = {b"authorization", b"content-type", b"content-encoding", b"if-none-match"}
+#: Each worker collects this for itself and keeps its own history, so all viewers share one worker.
+_TIMELINE: Final = "/api/v1/timeline"
 #: Response headers that the supervisor's own server sets.
 _OWN_HEADERS: Final = {b"connection", b"transfer-encoding", b"date", b"server"}
 _BROKEN: Final = (OSError, trio.BrokenResourceError, h11.ProtocolError)
@@ -88,15 +90,18 @@ class WorkerProxy:
     """An ASGI application that raises HttpError if no worker responds."""
 
     def __init__(self, workers: Sequence[WorkerProcess], network: Network, secret: bytes) -> None:
-        self._workers = deque(workers)
+        self._workers = workers
+        self._turns = deque(workers)
         self._network = network
         self._secret = secret
         self._idle: dict[str, list[_Link]] = {worker.name: [] for worker in workers}
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         """Relay one request, whose Host and Origin have been checked."""
-        self._workers.rotate()
-        for worker in list(self._workers):
+        is_pinned = scope["path"] == _TIMELINE
+        if not is_pinned:
+            self._turns.rotate()
+        for worker in list(self._workers if is_pinned else self._turns):
             if (link := await self._connect(worker)) is not None:
                 break
         else:
