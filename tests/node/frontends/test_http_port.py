@@ -40,6 +40,18 @@ async def test_a_malformed_request_closes_only_its_connection(
         nursery.cancel_scope.cancel()
 
 
+async def test_a_websocket_handshake_is_refused():
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(
+                b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n"
+                b"Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+            )
+            assert (await stream.receive_some()).startswith(b"HTTP/1.1 403")
+        nursery.cancel_scope.cancel()
+
+
 class LargePage(server.Endpoints):
     """A page that does not fit into the socket buffers."""
 

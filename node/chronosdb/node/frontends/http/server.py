@@ -59,6 +59,8 @@ class Endpoints(ABC):
             await _lifespan(receive, send)
         elif scope["type"] == "http":
             await run_draining(self._respond, scope, receive, send)
+        else:
+            await send({"type": "websocket.close"})  # Refuses the handshake with status 403.
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
         response = await self.respond(scope["path"], credentials_of(scope))
