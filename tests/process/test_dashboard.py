@@ -165,6 +165,87 @@ def test_markup_stays_text(page, site):
     assert copies("Fire 1 event?") == 6  # also the header's name and value, and the dialog
     page.goto("#/dead-letters?topic=markup")
     assert copies("By reason") == 3
+    page.get_by_role("link", name="failed-0").click()
+    assert copies("Was due") == 2  # reason and payload
+
+
+@pytest.mark.soak
+def test_retry_a_dead_letter_from_its_page(page, site):
+    site.db.create_topic("hooks")
+    fail_events(site.db, "hooks", ["timeout", "bounced"])
+    log_in(page, "dead-letters?topic=hooks")
+    page.get_by_role("link", name="failed-1").click()
+    see(page, "Dead letter of hooks")
+    act(page, "Retry", "Retry 1 dead letter?", "Retried 1 dead letter")
+    with site.db.consume("hooks", group="g") as events:
+        assert next(iter(events)).message_id == "failed-1"
+
+
+@pytest.mark.soak
+def test_indenting_json_changes_only_whitespace(page, site):
+    site.db.create_topic("json")
+    payload = r'{"n":12345678901234567890, "a":[1.0,{}],"s":"{\" ,:\\"}'
+    site.db.publish("json", payload, message_id="j", after=600)
+    log_in(page, "event?topic=json&id=j")
+    assert page.text_content("pre").splitlines() == [
+        "{",
+        '  "n": 12345678901234567890,',
+        '  "a": [',
+        "    1.0,",
+        "    {}",
+        "  ],",
+        r'  "s": "{\" ,:\\"',
+        "}",
+    ]
+
+
+@pytest.mark.soak
+def test_a_large_selection_is_counted_without_a_scan(page, site):
+    site.db.create_topic("large")
+    site.db.publish_many("large", [Event(payload=b"", schedule_ts=now_ms() + HOUR_MS)] * 10_001)
+    log_in(page, "timeline?topic=large")
+    see(page, "10,001 pending events")
+    bodies = []
+    page.on("request", lambda sent: sent.method == "POST" and bodies.append(sent.post_data_json))
+    page.get_by_role("link", name=re.compile(r": 10,001 events")).click()
+    act(page, "Cancel all", "Cancel about 10,001 events?", "Cancelled 10,001 events")
+    assert not any(body.get("dry_run") for body in bodies)
+
+
+@pytest.mark.soak
+def test_missing_counts_are_not_shown_as_zero(page, site):
+    site.db.create_topic("silent")
+
+    def without_reports(route):
+        timeline = route.fetch().json()
+        route.fulfill(json=timeline | {"topics": [t | {"unknown": 1} for t in timeline["topics"]]})
+
+    page.route("**/timeline?topic=silent", without_reports)
+    log_in(page, "timeline?topic=silent")
+    see(page, "No partition reported")
+    page.unroute_all(behavior="ignoreErrors")
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("width", [360, 1024])
+def test_no_view_is_wider_than_the_window(page, site, width):
+    topic = f"width-{width}"
+    site.db.create_topic(topic)
+    fail_events(site.db, topic, ["a long reason " * 20])
+    site.db.publish(topic, "x" * 500, message_id="y" * 128, after=600)
+    page.set_viewport_size({"width": width, "height": 700})
+    log_in(page, f"timeline?topic={topic}")
+    for view, text in {
+        "timeline": "1 pending event",
+        "events": "Cancel all",
+        "groups": "Highest lag first",
+        "dead-letters": "Oldest first",
+        "cluster": "in sync",
+    }.items():
+        page.goto(f"#/{view}?topic={topic}")
+        see(page, text)
+        cut_off = "all => all.filter(one => one.getBoundingClientRect().right > innerWidth).length"
+        assert page.locator("nav a, button, .card").evaluate_all(cut_off) == 0, view
 
 
 @pytest.mark.soak

@@ -85,6 +85,8 @@ export async function overview() {
   }
 }
 
+export const topicIn = ({ topics }, name) => topics.find((topic) => topic.name === name);
+
 /** Call `load` for each topic. Return the rows of all, and the errors of those that failed. */
 export async function eachTopic(names, load) {
   const results = await Promise.allSettled(names.slice(0, TOPICS_MAX).map(load));

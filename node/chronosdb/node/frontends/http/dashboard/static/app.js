@@ -7,10 +7,21 @@ import { cluster } from "./cluster.js";
 import { h, patch } from "./dom.js";
 import { event, events } from "./events.js";
 import { group, groups } from "./groups.js";
-import { deadLetters } from "./letters.js";
+import { deadLetter, deadLetters } from "./letters.js";
 import { schedules } from "./schedules.js";
 import { timeline } from "./timeline.js";
-import { empty, failure, field, go, href, link, notice, submitted } from "./widgets.js";
+import {
+  empty,
+  failure,
+  field,
+  go,
+  heading,
+  href,
+  link,
+  notice,
+  submitted,
+  tick,
+} from "./widgets.js";
 
 const VIEWS = new Map(
   Object.entries({
@@ -20,6 +31,7 @@ const VIEWS = new Map(
     groups: { title: "Groups", load: groups, everyMs: 5000 },
     group: { title: "Group", load: group, everyMs: 2000, parent: "groups" },
     "dead-letters": { title: "Dead letters", load: deadLetters },
+    "dead-letter": { title: "Dead letter", load: deadLetter, parent: "dead-letters" },
     schedules: { title: "Schedules", load: schedules, everyMs: 5000 },
     cluster: { title: "Cluster", load: cluster, everyMs: 5000 },
   }),
@@ -109,14 +121,15 @@ function showError(error) {
     offline.hidden = false;
   } else {
     isLoaded = false;
-    show(failure(error));
+    show([heading(view.title), failure(error)]);
   }
 }
 
 async function identify() {
   const found = await whoami();
   if (found.login_required && !found.user) throw new ApiError(401, "");
-  logout.textContent = `Log out ${found.user}`;
+  logout.ariaLabel = logout.title = `Log out ${found.user}`;
+  logout.replaceChildren("Log out", h("span", {}, found.user));
   logout.hidden = !found.user;
   return found;
 }
@@ -200,4 +213,5 @@ addEventListener("refresh", load);
 document.addEventListener("visibilitychange", () => {
   if (!document.hidden && view.everyMs && !main.querySelector(".login")) load();
 });
+setInterval(tick, 1000);
 navigate();

@@ -11,13 +11,19 @@ import {
   failure,
   figures,
   heading,
+  link,
   mono,
   muted,
   notice,
   table,
   toolbar,
   topicMenu,
+  withCode,
 } from "./widgets.js";
+
+/** The kinds of problem that a failed node causes in every topic. */
+const REPLICA_PROBLEMS = ["no_leader", "under_replicated"];
+const NAMES_MAX = 12;
 
 export async function cluster(params) {
   const [state, { topics }] = await Promise.all([get("/cluster"), get("/topics")]);
@@ -28,24 +34,7 @@ export async function cluster(params) {
     : badge("healthy", "good");
   return [
     heading(["Cluster ", health], `${state.cluster_id}, as seen by ${state.answered_by}`),
-    h(
-      "div.notices",
-      {},
-      problems.map((one) =>
-        notice(
-          [
-            h(
-              "strong",
-              {},
-              [one.kind.replaceAll("_", " "), one.node, one.topic].filter(Boolean).join(" · "),
-            ),
-            " ",
-            one.message,
-          ],
-          toneOf(one),
-        ),
-      ),
-    ),
+    h("div.notices", {}, [...Map.groupBy(problems, (one) => one.kind).values()].map(sameKind)),
     figures({
       Partitions: number(state.partitions),
       "Without a leader": number(state.leaderless),
@@ -79,7 +68,7 @@ export async function cluster(params) {
       "Replicas",
       topic && topicMenu(topics, topic, "cluster", "Choose a topic"),
       topic
-        ? await replicas(topic).catch(failure)
+        ? await replicas(topic, state.nodes).catch(failure)
         : empty("No topics", "A topic's replicas appear here."),
     ),
   ];
@@ -87,18 +76,37 @@ export async function cluster(params) {
 
 const toneOf = (problem) => (problem.severity === "critical" ? "bad" : "warn");
 
+/** Show problems of one kind. Those of many topics become one line, with links to their replicas. */
+function sameKind(problems) {
+  const [first] = problems;
+  const title = h("strong", {}, first.kind.replaceAll("_", " "));
+  if (problems.length < 2 || !REPLICA_PROBLEMS.includes(first.kind))
+    return problems.map((one) =>
+      notice([title.cloneNode(true), withCode(one.message)], toneOf(one)),
+    );
+  const links = problems
+    .slice(0, NAMES_MAX)
+    .map(({ topic }, i) => [i > 0 && ", ", link(topic, "cluster", { topic })]);
+  const rest = problems.length > NAMES_MAX && ` and ${number(problems.length - NAMES_MAX)} more`;
+  return notice([title, links, rest], toneOf(first));
+}
+
 function nodeState({ state, reached }) {
   if (!reached) return badge(state === "alive" ? "unreachable" : state, "bad");
   return badge(state, state === "alive" ? "good" : "warn");
 }
 
-async function replicas(topic) {
+async function replicas(topic, nodes) {
+  // The replica of an idle partition stays in sync for a while after its node fails.
+  const down = new Set(nodes.filter((node) => !node.reached).map((node) => node.name));
+  const state = (copy) =>
+    down.has(copy.node) ? badge(`${copy.node}: down`, "bad") : replica(copy);
   const { partitions } = await get(path`/topics/${topic}/partitions`);
   return table(partitions, [
     ["Partition", (row) => row.partition],
     ["Leader", (row) => row.leader || badge("none", "bad")],
     ["Epoch", (row) => row.epoch],
-    ["Replicas", (row) => toolbar(row.copies.map(replica))],
+    ["Replicas", (row) => toolbar(row.copies.map(state))],
   ]);
 }
 

@@ -1,9 +1,12 @@
 // The dialog that precedes every change, and shows how much the change affects.
 
-import { request } from "./api.js";
+import { overview, request } from "./api.js";
 import { h } from "./dom.js";
 import { number, plural } from "./format.js";
 import { button, refresh, submitted, toolbar } from "./widgets.js";
+
+/** A selection that the counters put above this size is not scanned. */
+const SCAN_MAX = 10_000;
 
 let toastTimer;
 
@@ -50,7 +53,7 @@ export async function confirm(action) {
       const result = (await send(resume)) ?? {};
       count += result.count ?? 1;
       skipped += result.skipped ?? 0;
-      if (!result.more || !dialog.open) return { count, skipped, more: result.more };
+      if (!result.more || !dialog.open) return { ...result, count, skipped };
       title.textContent = `${progress} ${plural(count, noun)} so far…`;
       // A delay must not start again with each request.
       resume = { cursor: result.next, at: result.schedule_ts, after: undefined };
@@ -79,18 +82,27 @@ export async function confirm(action) {
   document.body.append(dialog);
   dialog.showModal();
   try {
-    const count = action.count ? (await repeat(action.count, "Counted")).count : 1;
+    const { count, isRough } = action.count ? await repeat(action.count, "Counted") : { count: 1 };
+    const amount = (isRough ? "about " : "") + plural(count, noun);
     submit.disabled = !count;
-    title.textContent = count ? `${verb} ${plural(count, noun)}?` : `No ${noun}s match`;
+    title.textContent = count ? `${verb} ${amount}?` : `No ${noun}s match`;
   } catch (error) {
     title.textContent = error.needs ? "No permission" : "Could not count";
     report(error.message);
   }
 }
 
-/** Make an action's `count` from a route that supports dry runs. */
-export const dryRun = (route, selection) => (resume) =>
-  request("POST", route, { ...selection, ...resume, dry_run: true });
+/**
+ * Make an action's `count` from a route that supports dry runs.
+ *
+ * `counted(timeline)` returns the selection's size if the counters have it. They are up to two
+ * seconds old, so a small selection gets the exact dry run.
+ */
+export const dryRun = (route, selection, counted) => async (resume) => {
+  const count = !resume.cursor && counted(await overview());
+  if (count > SCAN_MAX) return { count, isRough: true };
+  return request("POST", route, { ...selection, ...resume, dry_run: true });
+};
 
 function toast(text) {
   const element = document.getElementById("toast");

@@ -1,9 +1,9 @@
 // Lists and searches events, shows one, and cancels, reschedules or fires them.
 
-import { eachTopic, get, overview, path, query, request } from "./api.js";
+import { eachTopic, get, overview, path, query, request, topicIn } from "./api.js";
 import { confirm, dryRun } from "./confirm.js";
 import { h } from "./dom.js";
-import { content, inputTime, moment, plural } from "./format.js";
+import { content, indented, inputTime, moment, plural } from "./format.js";
 import { dueOn } from "./timeline.js";
 import {
   badge,
@@ -20,6 +20,8 @@ import {
   muted,
   omissions,
   pager,
+  properties,
+  refresh,
   select,
   submitted,
   table,
@@ -31,9 +33,9 @@ export const PREVIEW_BYTES = 120;
 const PAYLOAD_BYTES = 4096;
 
 const stateBadge = ({ state }) => badge(state, { pending: "info", fired: "good" }[state]);
-const keyOf = ({ key, key_base64 }) => ({ key, key_base64 });
-export const eventLink = (topic, event, text = event.message_id) =>
-  mono(link(text, "event", { topic, id: event.message_id, ...keyOf(event) }));
+export const keyOf = ({ key, key_base64 }) => ({ key, key_base64 });
+const eventLink = (topic, event) =>
+  mono(link(event.message_id, "event", { topic, id: event.message_id, ...keyOf(event) }));
 
 export async function events(params) {
   const data = await overview();
@@ -42,6 +44,7 @@ export async function events(params) {
     heading(
       "Events",
       "Pending events in order of due time. A search by id also finds fired and cancelled ones.",
+      button("Refresh", refresh),
     ),
     filters(data.topics, params),
     await results(data, params).catch(failure),
@@ -162,7 +165,7 @@ async function listPending({ axes, topics }, params) {
 
 /** Return the number of matching events if the timeline's counters have it. */
 function knownCount(axes, topic, { start, end, key }) {
-  if (topic.unknown) return undefined;
+  if (!topic || topic.unknown) return undefined;
   if (!topic.pending || !(start || end || key)) return topic.pending;
   const axis = axes.find(({ step_ms }) => step_ms === end - start);
   return axis && !key
@@ -181,62 +184,60 @@ const eventTable = (topic, rows) =>
 
 export async function event(params) {
   const { topic, id } = params;
-  const route = path`/topics/${topic}/events/${id}`;
-  const found = await get(route, { ...keyOf(params), max_payload: PAYLOAD_BYTES });
-  const target = route + query(keyOf(found));
+  const found = await fetchEvent(topic, params);
+  const target = path`/topics/${topic}/events/${id}` + query(keyOf(found));
   const tools = actions(
     "",
     { subject: `${id} in ${topic}` },
     (when) => request("PATCH", target, when),
     () => request("DELETE", target),
   );
-  const size = [
-    plural(found.payload_bytes, "byte"),
-    found.payload_base64 && ", in hexadecimal",
-    found.payload_bytes > PAYLOAD_BYTES && "; the first 4 KiB are shown",
-  ];
-  const headers = Object.entries(found.meta ?? {}).map(([name, value]) => [
-    name,
-    typeof value === "string" ? value : JSON.stringify(value),
-  ]);
   return [
     heading(
       [h("bdi", {}, id), " ", stateBadge(found)],
       ["Event in ", link(topic, "events", { topic })],
       found.state === "pending" && tools,
     ),
-    h(
-      "div.pair",
-      {},
-      card(
-        "Details",
-        null,
-        properties([
-          ["Due", time(found.schedule_ts)],
-          ["Published", time(found.published_ts)],
-          ["Expires", found.expires_ts ? time(found.expires_ts) : muted("never")],
-          [
-            "Key",
-            found.key
-              ? link(found.key, "events", { topic, by: "key", q: found.key })
-              : content(found, "key") || muted("none"),
-          ],
-          ["Partition", found.partition],
-          ["Offset", found.offset],
-        ]),
-      ),
-      card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers")),
-    ),
-    card("Payload", muted(size), h("pre", {}, content(found, "payload"))),
+    details(found, [
+      ["Due", time(found.schedule_ts)],
+      ["Published", time(found.published_ts)],
+      ["Expires", found.expires_ts ? time(found.expires_ts) : muted("never")],
+      ["Key", keyLink(topic, found)],
+      ["Partition", found.partition],
+      ["Offset", found.offset],
+    ]),
   ];
 }
 
-const properties = (pairs) =>
-  h(
-    "dl",
-    {},
-    pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]),
-  );
+export const fetchEvent = (topic, params) =>
+  get(path`/topics/${topic}/events/${params.id}`, { ...keyOf(params), max_payload: PAYLOAD_BYTES });
+
+export const keyLink = (topic, event) =>
+  event.key
+    ? link(event.key, "events", { topic, by: "key", q: event.key })
+    : content(event, "key") || muted("none");
+
+/** Show [name, value] pairs about an event, and its headers and payload. */
+export function details(event, pairs) {
+  const size = [
+    plural(event.payload_bytes, "byte"),
+    event.payload_base64 && ", in hexadecimal",
+    event.payload_bytes > PAYLOAD_BYTES && "; the first 4 KiB are shown",
+  ];
+  const headers = Object.entries(event.meta).map(([name, value]) => [
+    name,
+    typeof value === "string" ? value : JSON.stringify(value),
+  ]);
+  return [
+    h(
+      "div.pair",
+      {},
+      card("Details", null, properties(pairs)),
+      card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers")),
+    ),
+    card("Payload", muted(size), h("pre", {}, indented(content(event, "payload")))),
+  ];
+}
 
 function bulkActions(topic, filter) {
   const selection = { ...filter, all: true };
@@ -251,7 +252,10 @@ function bulkActions(topic, filter) {
     .join("\n");
   const move = (when) =>
     request("POST", path`/topics/${topic}/reschedule`, { ...selection, ...when });
-  return actions(" all", { subject, count: dryRun(cancel, selection) }, move, (resume) =>
+  const count = dryRun(cancel, selection, (data) =>
+    knownCount(data.axes, topicIn(data, topic), filter),
+  );
+  return actions(" all", { subject, count }, move, (resume) =>
     request("POST", cancel, { ...selection, ...resume }),
   );
 }

@@ -9,6 +9,7 @@ const UNITS = [
   ["m", 60_000],
   ["s", 1000],
 ];
+const INDENT_MAX = 16;
 const CLOCK = { hour: "2-digit", minute: "2-digit", hourCycle: "h23" };
 const DATE = { month: "short", day: "numeric" };
 
@@ -47,6 +48,23 @@ export function relative(ms) {
 export function inputTime(ms) {
   const local = new Date(ms - new Date(+ms).getTimezoneOffset() * 60_000);
   return local.toJSON()?.slice(0, 19) ?? "";
+}
+
+/** Indent text if it is JSON. Only whitespace changes, so large numbers keep their digits. */
+export function indented(text) {
+  try {
+    JSON.parse(text);
+  } catch {
+    return text;
+  }
+  let depth = 0;
+  const line = (change) => `\n${"  ".repeat(Math.min((depth += change), INDENT_MAX))}`;
+  return text.replace(/"(?:\\.|[^"\\])*"|[{[]\s*[}\]]|[{}[\],:]|\s+/g, (token) => {
+    if (token === "{" || token === "[") return token + line(1);
+    if (token === "}" || token === "]") return line(-1) + token;
+    if (token === ",") return token + line(0);
+    return token === ":" ? ": " : token.trim();
+  });
 }
 
 /** Return an event's "payload" or "key" as text, or in hexadecimal if it is not UTF-8. */

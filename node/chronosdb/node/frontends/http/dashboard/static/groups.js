@@ -70,14 +70,16 @@ export async function group({ topic, name }) {
   const { mode, partitions, members, unknown } = await get(path`/topics/${topic}/groups/${name}`);
   const total = (column) => number(sum(partitions.map((row) => row[column])));
   const most = highestLag(partitions);
+  const hasLeases = mode !== "kafka";
   return [
     heading([name, " ", badge(mode)], ["Consumer group of ", link(topic, "groups", { topic })]),
     unknown.length > 0 && notice(`Unavailable partitions are left out: ${unknown.join(", ")}.`),
     figures({
       Lag: total("lag"),
       "Oldest unfinished": age(Math.max(0, ...partitions.map((row) => row.lag_ms))),
-      "In flight": total("leased"),
-      "Waiting to retry": total("retrying"),
+      ...(hasLeases
+        ? { "In flight": total("leased"), "Waiting to retry": total("retrying") }
+        : { Members: number(members.length), Partitions: number(partitions.length) }),
     }),
     card(
       "Members",
@@ -87,8 +89,7 @@ export async function group({ topic, name }) {
             ["Client", (row) => mono(row.client)],
             ["Member", (row) => mono(row.member || String(row.id))],
             ["Partitions", (row) => mono(row.partitions.join(", "))],
-            counts("In flight", "leased"),
-            counts("Credits", "credits"),
+            ...(hasLeases ? [counts("In flight", "leased"), counts("Credits", "credits")] : []),
           ])
         : empty("No consumers are connected", "Fired events wait until one joins."),
     ),
@@ -97,10 +98,9 @@ export async function group({ topic, name }) {
       null,
       table(partitions, [
         ["Partition", (row) => row.partition],
-        counts("Position", "position"),
+        counts(hasLeases ? "Position" : "Committed offset", "position"),
         counts("End", "end"),
-        counts("In flight", "leased"),
-        counts("Retrying", "retrying"),
+        ...(hasLeases ? [counts("In flight", "leased"), counts("Retrying", "retrying")] : []),
         ["Oldest", (row) => age(row.lag_ms), "number"],
         counts("Lag", "lag"),
         ["", (row) => meter(row.lag, most), "fifth"],

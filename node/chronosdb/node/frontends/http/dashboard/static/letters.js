@@ -1,16 +1,18 @@
 // Dead letters by topic and reason, and retrying or purging them.
 
-import { get, overview, path, request } from "./api.js";
+import { get, overview, path, request, topicIn } from "./api.js";
 import { confirm, dryRun } from "./confirm.js";
 import { h } from "./dom.js";
-import { PREVIEW_BYTES, eventLink } from "./events.js";
-import { content, number, plural, relative } from "./format.js";
+import { PREVIEW_BYTES, details, fetchEvent, keyLink, keyOf } from "./events.js";
+import { content, number, plural } from "./format.js";
 import {
+  badge,
   button,
   card,
   counts,
   empty,
   failure,
+  fromNow,
   heading,
   href,
   link,
@@ -18,7 +20,9 @@ import {
   mono,
   muted,
   pager,
+  refresh,
   table,
+  time,
   toolbar,
 } from "./widgets.js";
 
@@ -26,6 +30,16 @@ const SUFFIX = ".dlq";
 /** Reasons are free text and have no counters, so they are tallied over one page of this size. */
 const SAMPLE = 1000;
 const REASONS_MAX = 20;
+const FAILURE_HEADERS = [
+  "reason",
+  "group",
+  "attempts",
+  "topic",
+  "partition",
+  "offset",
+  "message_id",
+  "schedule_ts",
+];
 
 const reasonOf = (letter) => letter.failure?.reason ?? "";
 const idOf = (letter) => letter.failure?.message_id ?? letter.message_id;
@@ -41,6 +55,11 @@ export async function deadLetters(params) {
     .map((topic) => ({ name: topic.name.slice(0, -SUFFIX.length), count: topic.dead_letters }))
     .sort((a, b) => b.count - a.count);
   const topic = params.topic ?? topics[0]?.name;
+  const [total, panels] = topic
+    ? await lettersOf({ ...params, topic }).catch((error) => [null, failure(error)])
+    : [0, none()];
+  // The counters may not include a retry or purge that has just finished.
+  for (const one of topics) if (one.name === topic) one.count = total ?? one.count;
   const tabs = topics.map(({ name, count }) =>
     h(
       "a.button",
@@ -53,12 +72,14 @@ export async function deadLetters(params) {
     heading(
       "Dead letters",
       "Events that ran out of attempts. A retry goes only to the group that failed.",
+      button("Refresh", refresh),
     ),
     topics.length > 0 && toolbar(tabs),
-    topic ? await lettersOf({ ...params, topic }).catch(failure) : none(),
+    panels,
   ];
 }
 
+/** Return the number of letters, or null if there are too many to tell, and the panels. */
 async function lettersOf(params) {
   const { topic, reason, cursor } = params;
   const route = path`/topics/${topic}/dead-letters`;
@@ -66,10 +87,15 @@ async function lettersOf(params) {
     get(route, { limit: SAMPLE, max_payload: 0 }),
     get(route, { reason, cursor, limit: 50, max_payload: PREVIEW_BYTES }),
   ]);
-  if (!sample.dead_letters.length && !sample.next) return none();
+  const total = sample.next ? null : sample.dead_letters.length;
+  if (total === 0) return [total, none()];
   const columns = [
-    ["Id", (letter) => eventLink(topic + SUFFIX, letter, idOf(letter))],
-    ["Failed", (letter) => relative(letter.published_ts)],
+    [
+      "Id",
+      (letter) =>
+        mono(link(idOf(letter), "dead-letter", { topic, id: letter.message_id, ...keyOf(letter) })),
+    ],
+    ["Failed", (letter) => fromNow(letter.published_ts)],
     ["Group", (letter) => letter.failure?.group],
     ["Attempts", (letter) => letter.failure?.attempts, "number"],
     ["Reason", (letter) => mono(reasonOf(letter))],
@@ -80,16 +106,44 @@ async function lettersOf(params) {
       "actions",
     ],
   ];
+  const list = card(
+    reason ? mono(reason) : "Oldest first",
+    reason && link("All reasons", "dead-letters", { topic }),
+    page.dead_letters.length
+      ? table(page.dead_letters, columns)
+      : h("div.idle", {}, "No dead letters on this page match"),
+    pager("dead-letters", params, page.next),
+  );
+  return [total, [reasons(topic, sample), list]];
+}
+
+export async function deadLetter(params) {
+  const { topic } = params;
+  const letter = await fetchEvent(topic + SUFFIX, params);
+  const { meta } = letter;
+  // An event that was published directly to the dead-letter topic has no failure headers.
+  const hasFailed = FAILURE_HEADERS.every((name) => name in meta);
+  const id = hasFailed ? String(meta.message_id) : letter.message_id;
+  const own = Object.entries(meta)
+    .filter(([name]) => !FAILURE_HEADERS.includes(name))
+    .map(([name, value]) => [name.replace(/^original\./, ""), value]);
+  const about = hasFailed && [
+    ["Reason", meta.reason || muted("none given")],
+    ["Group", link(meta.group, "group", { topic, name: meta.group })],
+    ["Attempts", meta.attempts],
+    ["Was due", time(meta.schedule_ts)],
+  ];
   return [
-    reasons(topic, sample),
-    card(
-      reason ? mono(reason) : "Oldest first",
-      reason && link("All reasons", "dead-letters", { topic }),
-      page.dead_letters.length
-        ? table(page.dead_letters, columns)
-        : h("div.idle", {}, "No dead letters on this page match"),
-      pager("dead-letters", params, page.next),
+    heading(
+      [h("bdi", {}, id), " ", badge("dead letter", "bad")],
+      ["Dead letter of ", link(topic, "dead-letters", { topic })],
+      actions(topic, `${id} in ${topic}`, { ids: [letter.message_id] }),
     ),
+    details({ ...letter, meta: hasFailed ? Object.fromEntries(own) : meta }, [
+      ...(about || []),
+      ["Failed", time(letter.published_ts)],
+      ["Key", keyLink(topic, letter)],
+    ]),
   ];
 }
 
@@ -125,13 +179,17 @@ function reasons(topic, { dead_letters: letters, next }) {
 }
 
 function actions(topic, subject, selection, suffix = "") {
+  const counted = (data) => {
+    const letters = topicIn(data, topic + SUFFIX);
+    return selection.all && !letters?.unknown && letters?.dead_letters;
+  };
   const ask = (action) => () => {
     const route = path`/topics/${topic}/dead-letters/${action.verb.toLowerCase()}`;
     confirm({
       ...action,
       subject,
       noun: "dead letter",
-      count: selection.ids ? null : dryRun(route, selection),
+      count: selection.ids ? null : dryRun(route, selection, counted),
       run: (resume) => request("POST", route, { ...selection, ...resume }),
     });
   };

@@ -1,6 +1,6 @@
 // The first screen: pending events by due time and topic, and recent lateness.
 
-import { get } from "./api.js";
+import { ApiError, get } from "./api.js";
 import { barChart, lineChart, linearScale, logScale, sparkline, swatch } from "./charts.js";
 import { h } from "./dom.js";
 import { DAY_MS, clock, compact, date, duration, minute, number, plural, sum } from "./format.js";
@@ -38,6 +38,8 @@ export function dueOn(axes, axis, topic) {
 export async function timeline(params) {
   const data = await get("/timeline", { topic: params.topic });
   if (!data.topics.length) return [heading("Timeline", "What fires when"), firstSteps()];
+  if (data.topics.every((topic) => topic.unknown === topic.partitions))
+    throw new ApiError(503, "No partition reported its events.");
   const { axes } = data;
   const hasEvents = (one) => data.topics.some((topic) => dueOn(axes, one, topic).some(Boolean));
   const axis = axes.find(({ name }) => name === params.range) ?? axes.find(hasEvents) ?? axes[0];
@@ -200,6 +202,8 @@ function topicTable(axis, topics, params) {
   const next = first + PAGE_ROWS < topics.length && first + PAGE_ROWS;
   const linked = (count, view, topic) =>
     count ? link(number(count), view, { topic: topic.name }) : muted(count ?? "–");
+  const reported = (cell) => (t) => (t.unknown < t.partitions ? cell(t) : muted("unknown"));
+  const highestLag = (t) => Math.max(0, ...Object.values(t.lag));
   return card(
     "Topics",
     null,
@@ -211,10 +215,10 @@ function topicTable(axis, topics, params) {
           link(t.name, "timeline", { range: params.range, topic: t.name }),
         ],
       ],
-      [`Next ${axis.name}`, (t) => sparkline(t.shown, colorOf(t))],
-      ["Due", (t) => number(sum(t.shown)), "number"],
-      ["Pending", (t) => linked(t.pending, "events", t), "number"],
-      ["Highest lag", (t) => linked(Math.max(0, ...Object.values(t.lag)), "groups", t), "number"],
+      [`Next ${axis.name}`, (t) => sparkline(t.shown, colorOf(t)), "fifth"],
+      ["Due", reported((t) => number(sum(t.shown))), "number"],
+      ["Pending", reported((t) => linked(t.pending, "events", t)), "number"],
+      ["Highest lag", reported((t) => linked(highestLag(t), "groups", t)), "number"],
       ["Dead letters", (t) => linked(t.letters, "dead-letters", t), "number"],
       counts("Partitions", "partitions"),
     ]),

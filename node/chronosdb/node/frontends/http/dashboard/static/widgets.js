@@ -30,10 +30,32 @@ export const button = (text, onclick, tone = "plain") =>
 export const meter = (value, most) =>
   h("span.meter", {}, h("i", { style: `width:${(100 * value) / (most || 1)}%` }));
 
+/** Show a time relative to now. `tick` keeps it current in a list that is not reloaded. */
+export const fromNow = (ms) => h("span", { "data-ms": ms }, relative(ms));
+
+export function tick() {
+  for (const { firstChild, dataset } of document.querySelectorAll("[data-ms]")) {
+    const text = relative(Number(dataset.ms));
+    if (firstChild.data !== text) firstChild.data = text;
+  }
+}
+
 export function time(ms) {
   const iso = new Date(ms).toJSON();
-  return iso ? h("time", { datetime: iso, title: iso }, moment(ms), " ", muted(relative(ms))) : ms;
+  return iso ? h("time", { datetime: iso, title: iso }, moment(ms), " ", muted(fromNow(ms))) : ms;
 }
+
+/** Show a node's message, in which backticks enclose commands. */
+export const withCode = (text) =>
+  text.split("`").map((part, i) => (i % 2 ? h("code", {}, part) : part));
+
+/** Show [name, value] pairs. */
+export const properties = (pairs) =>
+  h(
+    "dl",
+    {},
+    pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]),
+  );
 
 export const heading = (title, about, ...tools) =>
   h("div.heading", {}, h("div", {}, h("h1", {}, title), h("p.muted", {}, about)), toolbar(tools));
@@ -57,7 +79,8 @@ export const figures = (values) =>
 /** Build a table. A column is [title, function from row to cell, optional class]. */
 export function table(rows, columns) {
   const head = columns.map(([title, , kind]) => h("th", { scope: "col", class: kind }, title));
-  const cells = (row) => columns.map(([, cell, kind]) => h("td", { class: kind }, cell(row)));
+  const cells = (row) =>
+    columns.map(([title, cell, kind]) => h("td", { class: kind, "data-title": title }, cell(row)));
   const body = rows.map((row) => h("tr", {}, cells(row)));
   return h(
     "div.scroll",
@@ -106,7 +129,14 @@ export function failure(error) {
     ]);
   }
   if (error.status === 404) return empty("Not found", error.message);
-  return empty("Could not load this", error.message, button("Try again", refresh));
+  return empty(
+    "Could not load this",
+    error.message,
+    toolbar(
+      button("Try again", refresh),
+      error.status === 503 && h("a.button", { href: href("cluster") }, "Check the cluster"),
+    ),
+  );
 }
 
 /** Tell which topics are missing from a result of `eachTopic`. */
