@@ -101,6 +101,7 @@ TARGETS = (
         run_records,
         lambda: [
             *map(record_batch, RECORDS),
+            record_batch(RECORDS[0], RECORDS[0]),
             *(record_batch(*RECORDS, codec=codec) for codec in range(5)),
         ],
         with_checksum,

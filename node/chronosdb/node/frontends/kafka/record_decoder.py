@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -51,6 +51,9 @@ _MAGIC_AT: Final = 16
 #: The input that one step decodes, which bounds how long timers wait for the event loop.
 _STEP_BYTES: Final = 128 * 1024
 _ID_SUFFIXES: Final = [b"%04x" % index for index in range(MAX_BATCH_EVENTS)]
+#: Thirteen digits are a time from 2001 to 2286, which needs no further checks.
+_DIGITS: Final = 13
+_PLAIN_MS_MIN: Final = 10**12
 _INTERPRETED: Final = frozenset({SCHEDULE_TS, DELAY_MS, EVENT_ID})
 
 _encode_meta = msgspec.msgpack.Encoder().encode
@@ -98,6 +101,32 @@ def open_batch(data: bytes, limit: int) -> tuple[BatchHeader, bytes]:
     return header, records
 
 
+class _Template(NamedTuple):
+    """The encoded headers and meta of a scheduled record, split around the digits of its due time.
+
+    Most records of a batch differ from the first only in those digits and in their timestamps.
+    """
+
+    #: The size of the headers. No record matches the default.
+    size: int = -1
+    before: bytes = b""
+    after: bytes = b""
+    meta_before: bytes = b""
+    #: Ends before the value of the timestamp.
+    meta_after: bytes = b""
+
+
+def _template(headers: bytes, meta: dict[str, Any]) -> _Template:
+    """Build a template from a valid record."""
+    digits = meta.get(SCHEDULE_TS, "").encode()
+    if len(digits) != _DIGITS or EVENT_ID in meta or RESERVED.intersection(meta) != {TIMESTAMP}:
+        return _Template()
+    encoded = _encode_meta(meta).removesuffix(_encode_meta(meta[TIMESTAMP]))
+    if not digits.isdigit() or headers.count(digits) != 1 or encoded.count(digits) != 1:
+        return _Template()
+    return _Template(len(headers), *headers.split(digits), *encoded.split(digits))
+
+
 class RecordDecoder:
     """Collects the events of one batch. Those without an id get `id_prefix` and their index."""
 
@@ -118,23 +147,38 @@ class RecordDecoder:
     def steps(self, data: bytes) -> Iterator[None]:
         """Decode the records, pausing between steps. Raises KafkaError."""
         pause_at = _STEP_BYTES
+        size, before, after, meta_before, meta_after = _Template()
         try:
             for index, (timestamp, key, value, headers, end) in enumerate(
                 _split(data, self._header)
             ):
-                meta, count = read_headers(headers)
-                if count > len(meta) or not self._plain_names.issuperset(meta):
-                    meta = self._check_names(meta, count, headers)
-                meta[TIMESTAMP] = timestamp
-                if value is None or key == b"" or EVENT_ID in meta:
-                    self._add_optional(index, key, value, meta)
-                if SCHEDULE_TS in meta:
+                if (
+                    len(headers) == size
+                    and len(digits := headers.removeprefix(before).removesuffix(after)) == _DIGITS
+                    and digits.isdigit()
+                    and (due_ms := int(digits)) >= _PLAIN_MS_MIN
+                    and value is not None
+                    and key != b""
+                ):
                     self._flags[index] = 0
-                    self._dues.append(_scheduled(meta))
+                    self._metas.append(meta_before + digits + meta_after + _encode_meta(timestamp))
                 else:
-                    self._dues.append(_delayed(meta, self._now_ms) if DELAY_MS in meta else NOW)
+                    meta, count = read_headers(headers)
+                    if count > len(meta) or not self._plain_names.issuperset(meta):
+                        meta = self._check_names(meta, count, headers)
+                    meta[TIMESTAMP] = timestamp
+                    if value is None or key == b"" or EVENT_ID in meta:
+                        self._add_optional(index, key, value, meta)
+                    if SCHEDULE_TS in meta:
+                        self._flags[index] = 0
+                        due_ms = _scheduled(meta)
+                    else:
+                        due_ms = _delayed(meta, self._now_ms) if DELAY_MS in meta else NOW
+                    self._metas.append(_encode_meta(meta))
+                    if not index and end < len(data):
+                        size, before, after, meta_before, meta_after = _template(headers, meta)
+                self._dues.append(due_ms)
                 self._keys.append(key or b"")
-                self._metas.append(_encode_meta(meta))
                 self._values.append(value or b"")
                 if end > pause_at:
                     pause_at = end + _STEP_BYTES
@@ -252,8 +296,7 @@ def _scheduled(headers: dict[str, Any]) -> int:
         raise InvalidArgument(f"give either {SCHEDULE_TS} or {DELAY_MS}, not both")
     if not isinstance(text, str):
         raise InvalidArgument(f"{SCHEDULE_TS} must be text: epoch milliseconds or ISO-8601")
-    # Thirteen digits are a time from 2001 to 2286, which needs no further checks.
-    is_plain = len(text) == 13 and text.isascii() and text.isdigit() and text[0] != "0"
+    is_plain = len(text) == _DIGITS and text.isascii() and text.isdigit() and text[0] != "0"
     return int(text) if is_plain else parse_time_ms(text)
 
 
