@@ -6,7 +6,7 @@ from collections import deque
 from contextlib import suppress
 from functools import partial
 from itertools import islice, takewhile
-from typing import Final, TypeAlias, TypeVar, cast
+from typing import Final, TypeAlias, TypeVar, cast, get_args
 
 import trio
 
@@ -88,7 +88,7 @@ class Schedules:
         self.scheduler = Scheduler(env, metadata, broker, leadership, fanout)
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
         self.scheduler.on_elected = self._finish_changes
-        for kind in (m.PutSchedule, m.PauseSchedule, m.DeleteSchedule):
+        for kind in get_args(_Request):
             fanout.serve(kind, lambda _peer, request: self._serve(request, None))
         fanout.serve(ChangeScheduleAs, lambda _peer, one: self._serve(one.change, one.caller))
 
