@@ -4,13 +4,18 @@ from __future__ import annotations
 
 import socket
 from collections.abc import Iterator
+from contextlib import closing
 
+import anyio
 import pytest
 
 from bench.errors import BenchError
-from bench.peers import beanstalkd, nats, redis, suite
+from bench.lab import Lab
+from bench.load import Load
+from bench.peers import beanstalkd, native, nats, redis, suite
 from bench.peers.item import item
 from bench.peers.wire import Lines, pipeline
+from bench.publishing import make_topic
 
 
 @pytest.fixture
@@ -108,3 +113,16 @@ def test_chronosdb_is_the_baseline_of_every_workload(monkeypatch: pytest.MonkeyP
     built, _ = suite.pieces([], ["beanstalkd"], 0.01)
     assert {piece.name.split()[0] for piece in built} == set(suite.WORKS)
     assert all(piece.baseline == piece.cases[0].name == "ChronosDB" for piece in built)
+
+
+@pytest.mark.slow
+def test_a_bare_connection_publishes_to_a_real_node():
+    with Lab() as lab, lab.node() as node:
+        anyio.run(make_topic, node.address, Load("t", 1, None))
+        port = int(node.address.rpartition(":")[2])
+        with closing(native.lane(port, "t")) as lane, closing(native.lane(port, "other")) as lost:
+            lane.send(item(1, 0))
+            assert lane.acks() == 1
+            lost.send(item(1, 0))
+            with pytest.raises(BenchError, match="not_found"):
+                lost.acks()

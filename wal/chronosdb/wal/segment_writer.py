@@ -14,6 +14,9 @@ if TYPE_CHECKING:
     from chronosdb.wal.options import LogOptions
 
 _REWRITE_BYTES = 1 << 20
+#: Only writes up to this size are followed by zeros, which double the bytes written.
+_SMALL_WRITE_BYTES = 32 * 1024
+_ZEROS = memoryview(bytes(256 * 1024))
 
 
 def allocation(need: int, step: int, limit: int, spendable: int) -> int:
@@ -41,6 +44,8 @@ class SegmentWriter:
         "_allocated",
         "_end",
         "_file",
+        "_filled",
+        "_first",
         "_options",
         "_reserves",
         "_size",
@@ -55,6 +60,8 @@ class SegmentWriter:
         # File positions: records end at _end, reserved space at _allocated.
         # Invariant after a reservation: _end <= _allocated <= _size.
         self._end = self._allocated = file_position(base_lsn, end_lsn)
+        # This writer began at _first, and has written zeros up to _filled.
+        self._first = self._filled = self._end
         self._step = options.allocate_min_bytes
         self._size = options.segment_bytes
         # False if the file system cannot preallocate; every group then checks free space.
@@ -91,10 +98,19 @@ class SegmentWriter:
         self._step = min(2 * self._step, self._options.allocate_max_bytes)
 
     def write(self, buffers: Sequence[bytes | memoryview], nbytes: int) -> None:
-        """Append the buffers, `nbytes` in total, in one write."""
+        """Append the buffers, `nbytes` in total, in one write.
+
+        The first write to a preallocated block changes the file's metadata, which makes its sync
+        about twice as slow. A small write therefore also fills the next blocks with zeros,
+        but never with more than this writer has appended, so quiet logs pay little.
+        """
         assert 0 < nbytes <= self.capacity
+        end = self._end + nbytes
+        if end > self._filled and nbytes <= _SMALL_WRITE_BYTES:
+            zeros = _ZEROS[: max(0, min(self._end - self._first, self._allocated - end))]
+            buffers, self._filled = [*buffers, zeros], end + len(zeros)
         self._file.pwrite(buffers, self._end)
-        self._end += nbytes
+        self._end = end
         self._allocated = max(self._allocated, self._end)
 
     def sync(self) -> None:
@@ -108,7 +124,7 @@ class SegmentWriter:
         if size > self._end:
             self._file.truncate(self._end)
         self._file.fdatasync()
-        self._allocated = self._end
+        self._allocated = self._filled = self._end
 
     def rewrite(self, from_lsn: int) -> None:
         """Rewrite the bytes from `from_lsn` on, so that the next sync flushes them.
