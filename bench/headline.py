@@ -1,11 +1,29 @@
-"""Measure the figures that the README quotes."""
+"""Measure the figures that the README and the performance page quote."""
 
 from __future__ import annotations
 
 from dataclasses import replace
 
 from bench.case import Piece
-from bench.pieces import burst, drain, latency, lateness, pending, publish, steady
+from bench.pieces import (
+    blocking,
+    burst,
+    dashboard,
+    drain,
+    handlers,
+    kafka,
+    latency,
+    lateness,
+    partitions,
+    pending,
+    publish,
+    replication,
+    restart,
+    secure,
+    steady,
+    transactions,
+    workers,
+)
 
 
 def pieces() -> list[Piece]:
@@ -19,6 +37,16 @@ def pieces() -> list[Piece]:
         publish.piece(callers=(8,), batch=(1000,)),
         burst.piece(events=(100_000,)),
         _without(latency.piece(seconds=5.0), "as fast as"),
+        blocking.piece(),
+        handlers.piece(),
+        transactions.piece(),
+        secure.piece(),
+        kafka.piece(),
+        dashboard.piece(),
+        restart.piece(),
+        partitions.piece(),
+        replication.piece(),
+        workers.piece(),
     ]
 
 

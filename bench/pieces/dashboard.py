@@ -37,7 +37,7 @@ def piece(
     span_ms = max(int(seconds * 1000), 2 * PERIOD_MS)
     cases = [Case(f"{n:,} pending", partial(_measure, n, rate, span_ms)) for n in count]
     title = f"dashboard: {VIEWERS} viewers, and lateness at {rate:,}/s with and without them"
-    return Piece("dashboard", title, cases, runs=1, baseline=cases[0].name)
+    return Piece("dashboard", title, cases, baseline=cases[0].name)
 
 
 def _measure(count: int, rate: int, span_ms: int, lab: Lab) -> Figures:

@@ -10,7 +10,7 @@ from bench import publishing, receiving
 from bench.ahead import ahead
 from bench.case import Case, Figures, Piece
 from bench.lab import Lab, free_ports
-from bench.load import Load, now_ms, pending
+from bench.load import BEYOND_CACHE, Load, now_ms, pending
 from bench.node_process import NodeProcess
 from bench.quantiles import spread
 from bench.stopwatch import Counted
@@ -31,7 +31,7 @@ class _Side:
         return self.lab.run(self.publish, load)
 
 
-def piece(events: int = 400_000, seconds: float = 4.0, rate: int = 5000) -> Piece:
+def piece(events: int = BEYOND_CACHE, seconds: float = 20.0, rate: int = 5000) -> Piece:
     """Build three cases, each of which measures both clients."""
     measures = {
         "scheduled publish, events/s": partial(_publish, events),

@@ -23,12 +23,12 @@ _SINGLES_S: Final = 2.0
 def piece(events: int = BEYOND_CACHE, callers: int = 8, batch: int = 1000) -> Piece:
     """Build the cases. Each uses one partition, and all nodes share this machine."""
     sizes = partial(_load, events, callers, batch)
-    cases = [Case("a node alone", partial(_measure_standalone, partial(sizes, None, None)))]
+    cases = [Case("standalone node", partial(_measure_standalone, partial(sizes, None, None)))]
     for name, replicas, acks in (
-        ("1 copy", 1, None),
-        ("3 copies, acks leader", 3, "leader"),
-        ("3 copies, acks quorum", 3, "quorum"),
-        ("3 copies, acks all", 3, "all"),
+        ("1 replica", 1, None),
+        ("3 replicas, acks leader", 3, "leader"),
+        ("3 replicas, acks quorum", 3, "quorum"),
+        ("3 replicas, acks all", 3, "all"),
     ):
         load = partial(sizes, replicas, acks)
         cases.append(Case(f"{NODES} nodes, {name}", partial(_measure_cluster, load)))
