@@ -6,7 +6,7 @@ import csv
 import gzip
 import io
 import json
-from itertools import chain, repeat
+from itertools import chain, islice, repeat
 
 import pytest
 from hypothesis import given, settings
@@ -115,3 +115,40 @@ def test_payloads_survive_every_format_and_chunk_size(payloads: list[str], step:
 def test_an_endless_record_is_rejected(start: bytes) -> None:
     with pytest.raises(UnreadableInput, match="line 2: longer than"):
         list(read_records(chain([start], repeat(b"x" * 2**20))))
+
+
+@pytest.mark.parametrize(
+    "template", ["{}payload\na\n", 'payload\n"{}"\n'], ids=["above the header", "in a cell"]
+)
+def test_the_work_per_line_is_constant_when_input_trickles_in(template: str, monkeypatch) -> None:
+    parsed = 0
+    reader = csv.reader
+
+    def counted(lines):
+        nonlocal parsed
+        for line in lines:
+            parsed += 1
+            yield line
+
+    monkeypatch.setattr(csv, "reader", lambda lines, **options: reader(counted(lines), **options))
+    assert len(read(template.format("x\n" * 200).encode(), step=2)) == 1
+    assert parsed < 5 * 200
+
+
+def test_rows_are_yielded_without_waiting_for_more_input() -> None:
+    def pipe():
+        yield b'payload\na\n"b\n'
+        yield b'c"\nd\n'
+        yield b"e\n"
+        raise AssertionError("the reader waited for more input")
+
+    records = chain.from_iterable(read_records(pipe()))
+    assert [record.line for record in islice(records, 4)] == [2, 3, 5, 6]
+
+
+@pytest.mark.parametrize("broken", [b'"b\n', b'"b"c\n'])
+def test_rows_above_invalid_quoting_are_yielded(broken: bytes) -> None:
+    records = chain.from_iterable(read_records(iter([b"payload\na\n" + broken])))
+    assert next(records).line == 2
+    with pytest.raises(UnreadableInput, match="line 3: "):
+        next(records)

@@ -113,41 +113,62 @@ def csv_records(texts: Iterable[str], header: Header, header_line: int) -> Itera
     """
     header.check(header_line)
     csv.field_size_limit(_MAX_ROW_CHARS)
-    #: The lines of a row whose quoted cell is still open. The first of them is line `first`.
-    held: list[str] = []
-    first, above = header_line + 1, header_line
-    for lines in split_lines(texts, _MAX_ROW_CHARS):
-        held += lines[above:]
-        above = max(0, above - len(lines))
-        records, used = _complete_rows(held, first, header)
-        yield records
-        del held[:used]
-        first += used
-        if sum(map(len, held)) > _MAX_ROW_CHARS:
-            raise too_long(first, _MAX_ROW_CHARS)
-    if held:
-        raise UnreadableInput(f"line {first}: a quoted CSV cell is not closed; add the quote")
-
-
-def _complete_rows(lines: Sequence[str], first: int, header: Header) -> tuple[list[Record], int]:
-    """Convert the complete rows in `lines`, and count the lines that they take up."""
-    # The reader reaches the extra line without ending a row only inside a quoted cell.
+    lines = _RowLines(texts, header_line)
     rows = csv.reader(
-        [*lines, ""], delimiter=header.delimiter, skipinitialspace=header.padded, strict=True
+        lines, delimiter=header.delimiter, skipinitialspace=header.padded, strict=True
     )
     records: list[Record] = []
-    used = 0
+    batch_end = 0
     try:
-        while used < len(lines):
-            records += header.records(first + used, next(rows))
-            used = rows.line_num
+        for cells in rows:
+            records += header.records(lines.row_start, cells)
+            lines.start_row()
+            # A batch ends with the lines that had arrived when its first row was complete.
+            batch_end = batch_end or lines.arrived
+            if lines.row_start > batch_end:
+                yield records
+                records, batch_end = [], 0
+    except UnreadableInput:
+        yield records
+        raise
     except csv.Error as error:
-        if rows.line_num <= len(lines):
+        yield records
+        raise UnreadableInput(
+            f"line {lines.row_start}: invalid CSV ({error}); close each quoted cell, and write"
+            ' a quote inside it as ""'
+        ) from None
+
+
+class _RowLines:
+    """The lines below the header, for a CSV reader, with a limit on the length of each row."""
+
+    def __init__(self, texts: Iterable[str], header_line: int) -> None:
+        self._texts = texts
+        #: The number of lines received, including those that the reader has not yet taken.
+        self.arrived = 0
+        self._taken = header_line
+        #: The line on which the current row starts.
+        self.row_start = header_line + 1
+        self._row_chars = 0
+
+    def __iter__(self) -> Iterator[str]:
+        for lines in split_lines(self._texts, _MAX_ROW_CHARS):
+            above_rows = self._taken - self.arrived
+            self.arrived += len(lines)
+            for line in lines[above_rows:]:
+                self._taken += 1
+                self._row_chars += len(line)
+                if self._row_chars > _MAX_ROW_CHARS:
+                    raise too_long(self.row_start, _MAX_ROW_CHARS)
+                yield line
+        if self._row_chars:
             raise UnreadableInput(
-                f"line {first + used}: invalid CSV ({error}); close each quoted cell, and write"
-                ' a quote inside it as ""'
-            ) from None
-    return records, used
+                f"line {self.row_start}: a quoted CSV cell is not closed; add the quote"
+            )
+
+    def start_row(self) -> None:
+        """Note that the lines taken so far form complete rows."""
+        self.row_start, self._row_chars = self._taken + 1, 0
 
 
 def _field_name(title: str) -> str:

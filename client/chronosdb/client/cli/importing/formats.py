@@ -32,34 +32,49 @@ def read_records(
         UnreadableInput: the format is unknown, or the rest of the input cannot be read.
     """
     texts = decode(chunks, encoding)
-    head, reader = "", None
-    while reader is None:
-        text = next(texts, None)
-        head += text or ""
-        final = text is None or len(head) >= _HEAD_CHARS
-        reader = _detect(head[:_HEAD_CHARS], renames or {}, final=final)
+    seen: list[str] = []
+    reader = _detect(_head(texts, seen), renames or {})
     if renames and reader in {line_records, array_records}:
         raise UnreadableInput("--column applies only to CSV, but the input is JSON")
-    yield from reader(chain([head], texts))
+    yield from reader(chain(seen, texts))
 
 
-def _detect(head: str, renames: Mapping[str, str], *, final: bool) -> _Reader | None:
-    """Choose the reader for input that starts with `head`; None if more input is needed."""
-    if _ARRAY.match(head):
+def _head(texts: Iterator[str], seen: list[str]) -> Iterator[str]:
+    """Yield the first `_HEAD_CHARS` characters, and add each consumed text to `seen`."""
+    room = _HEAD_CHARS
+    while room > 0 and (text := next(texts, None)) is not None:
+        seen.append(text)
+        yield text[:room]
+        room -= len(text)
+
+
+def _detect(head: Iterator[str], renames: Mapping[str, str]) -> _Reader:
+    """Choose the reader in one pass, consuming no more of `head` than is needed."""
+    start = _two_characters(head)
+    if _ARRAY.match(start):
         return array_records
-    if head.strip() in {"", "[", "{"}:
-        return line_records if final else None
-    for number, line in enumerate(chain.from_iterable(split_lines([head])), 1):
+    if start.strip() in {"", "[", "{"}:
+        return line_records
+    first_line = ""
+    for number, line in enumerate(chain.from_iterable(split_lines(chain([start], head))), 1):
         if line.lstrip().startswith("{"):
             return line_records
         if line.startswith("```"):
             raise UnreadableInput(f"line {number}: remove the Markdown code fence")
-        if (final or line.endswith(("\r", "\n"))) and (header := parse_header(line, renames)):
+        if header := parse_header(line, renames):
             return partial(csv_records, header=header, header_line=number)
-    if not final:
-        return None
+        first_line = first_line or line.strip()
     raise UnreadableInput(
-        f"the input starts with {quoted(head.strip().splitlines()[0])} and has neither JSON objects"
+        f"the input starts with {quoted(first_line)} and has neither JSON objects"
         ' nor a CSV header with a "payload" column; add a header such as id,at,payload, or name'
         " the column with --column TITLE=payload"
     )
+
+
+def _two_characters(texts: Iterator[str]) -> str:
+    """Join texts until they hold two characters other than white space, or the input ends."""
+    parts, visible = [], 0
+    while visible < 2 and (text := next(texts, None)) is not None:
+        parts.append(text)
+        visible += len(text.strip())
+    return "".join(parts)
