@@ -63,6 +63,24 @@ def test_counters_leave_nothing_in_the_store_once_their_events_are_gone():
     assert overtaken.count([range(0, 2 * DAY_MS, DAY_MS)]) is None
 
 
+def test_snapshots_share_a_large_journal_and_stay_exact_through_a_checkpoint():
+    store, count = MemoryKV(), 20_000
+    timers = Timers(store, START_MS, TimerMemory())
+    today_ms = START_MS - START_MS % DAY_MS
+    axes = [range(today_ms, today_ms + 3 * DAY_MS, DAY_MS)]
+    timers.publish(np.full(count, today_ms), 0)
+    first = timers.counts.reader()
+    timers.cancel(np.arange(5))
+    timers.publish(np.full(count, today_ms + DAY_MS), count)
+    second = timers.counts.reader()
+    assert second.journals[None][0] is first.journals[None][0]
+    assert first.count(axes).tolist() == [count, 0]
+    assert second.count(axes).tolist() == [count - 5, count]
+    store.write(*timers.counts.begin_checkpoint(1, timers.pending))
+    timers.counts.end_checkpoint()
+    assert timers.counts.reader().count(axes).tolist() == [count - 5, count]
+
+
 def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
     monkeypatch.setattr("chronosdb.node.partition.views.due_counts._RECOUNT_EVENTS", 10_000)
     store, count = MemoryKV(), 200_000
@@ -76,8 +94,8 @@ def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
         assert not timers.counts.load(1)
         timers.recount()
     reader, today_ms = timers.counts.reader(), START_MS - START_MS % DAY_MS
-    [journal] = reader.journals.values()
-    assert len(journal.new) < 8 * 10_000
+    [journals] = reader.journals.values()
+    assert sum(len(journal.new) for journal in journals) < 8 * 10_000
     assert reader.count([range(today_ms, today_ms + 3 * DAY_MS, DAY_MS)]).sum() == count
 
 

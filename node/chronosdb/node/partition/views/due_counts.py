@@ -11,8 +11,8 @@ due minute of each new event that is still pending, in blocks of consecutive off
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
-from functools import cache, partial
+from dataclasses import dataclass, field, fields
+from functools import cache, cached_property, partial
 from itertools import pairwise
 from typing import Final
 
@@ -35,11 +35,13 @@ _STAMP: Final = b"due:lsn"
 _SPAN: Final = 2048
 #: The events that a recount holds in memory. Saving them takes about 100 bytes each.
 _RECOUNT_EVENTS: Final = 1 << 21
+#: A snapshot copies a smaller journal. It seals a larger one, which later snapshots then share.
+_SEAL_BYTES: Final = 128 * 1024
 
 
-@dataclass(slots=True)
+@dataclass
 class _Journal:
-    """The changes since a checkpoint, as columns of int64."""
+    """Consecutive changes since a checkpoint, as columns of int64."""
 
     new_ms: bytearray = field(default_factory=bytearray)
     new: bytearray = field(default_factory=bytearray)
@@ -50,17 +52,35 @@ class _Journal:
     #: The offsets of removed events whose due times must be looked up.
     undated: bytearray = field(default_factory=bytearray)
 
-    def __add__(self, later: _Journal) -> _Journal:
-        return _Journal(*(getattr(self, name) + getattr(later, name) for name in self.__slots__))
+    def columns(self) -> list[bytearray]:
+        return [getattr(self, column.name) for column in fields(self)]
 
-    def changes(self, store: KeyValue) -> tuple[Int64s, Int64s]:
-        """Return the due times to count and those to stop counting, each sorted."""
-        new_ms, undated = _column(self.new_ms), np.sort(_column(self.undated))
-        removed = [_column(self.removed_ms), new_ms[np.isin(_column(self.new), undated)]]
-        for number, span in _spans(undated):
-            block = _load(store, _BLOCKS, number)
-            removed.append(block.due_ms[_is_in(block.offsets, undated[span])] * MINUTE_MS)
-        return _sorted_times([new_ms, _column(self.moved_ms)]), _sorted_times(removed)
+    @cached_property
+    def added(self) -> Int64s:
+        """The sorted due times to count. The journal must no longer change."""
+        return _sorted_times([_column(self.new_ms), _column(self.moved_ms)])
+
+    @cached_property
+    def dropped(self) -> Int64s:
+        """The sorted due times to stop counting, except those of `undated`."""
+        return _sorted_times([_column(self.removed_ms)])
+
+
+def _merged(journals: Sequence[_Journal]) -> _Journal:
+    """Return a copy of all the changes as one journal."""
+    return _Journal(*map(bytearray().join, zip(*map(_Journal.columns, journals), strict=True)))
+
+
+def _undated_times(store: KeyValue, journals: Sequence[_Journal]) -> Int64s:
+    """Look up the due times of the events that were removed without one, and sort them."""
+    undated = np.sort(np.concatenate([_column(one.undated) for one in journals]))
+    if not undated.size:
+        return undated
+    times = [_column(one.new_ms)[np.isin(_column(one.new), undated)] for one in journals]
+    for number, span in _spans(undated):
+        block = _load(store, _BLOCKS, number)
+        times.append(block.due_ms[_is_in(block.offsets, undated[span])] * MINUTE_MS)
+    return _sorted_times(times)
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +89,7 @@ class CountReader:
 
     store: KeyValue
     #: The changes that the store lacks, by the checkpoint that it may turn out to hold.
-    journals: dict[bytes | None, _Journal]
+    journals: dict[bytes | None, list[_Journal]]
 
     def count(self, axes: Sequence[range]) -> Int64s | None:
         """Count the events due between each axis's consecutive values, which are whole minutes.
@@ -79,12 +99,15 @@ class CountReader:
         stamp = self.store.get(_STAMP)
         if stamp not in self.journals:
             return None
-        added, removed = self.journals[stamp].changes(self.store)
+        journals = self.journals[stamp]
+        undated = _undated_times(self.store, journals)
         counts = []
         for axis in axes:
             edges = np.array(axis)
-            unsaved = added.searchsorted(edges) - removed.searchsorted(edges)
-            counts.append(np.diff(self._running_totals(edges) + unsaved))
+            totals = self._running_totals(edges) - undated.searchsorted(edges)
+            for journal in journals:
+                totals += journal.added.searchsorted(edges) - journal.dropped.searchsorted(edges)
+            counts.append(np.diff(totals))
         return np.concatenate(counts) if self.store.get(_STAMP) == stamp else None
 
     def _running_totals(self, edges_ms: Int64s) -> Int64s:
@@ -102,9 +125,11 @@ class DueCounts:
     def __init__(self, store: KeyValue) -> None:
         self._store = store
         self._stamp: bytes | None = None
+        #: The changes since the last checkpoint began. Only `_journal`, the newest, still grows.
+        self._sealed: list[_Journal] = []
         self._journal = _Journal()
-        #: The stamp and the journal of the running checkpoint.
-        self._saving: tuple[bytes, _Journal] | None = None
+        #: The stamp and the journals of the running checkpoint.
+        self._saving: tuple[bytes, list[_Journal]] | None = None
 
     def add(self, due: Due) -> None:
         """Count events that have become pending."""
@@ -126,7 +151,10 @@ class DueCounts:
 
     def reader(self) -> CountReader:
         """Take a snapshot of the counters."""
-        recent = _Journal() + self._journal
+        if sum(map(len, self._journal.columns())) >= _SEAL_BYTES:
+            self._sealed.append(self._journal)
+            self._journal = _Journal()
+        recent = [*self._sealed, _merged([self._journal])]
         if self._saving is None:
             return CountReader(self._store, {self._stamp: recent})
         stamp, saving = self._saving
@@ -149,17 +177,16 @@ class DueCounts:
         The counters then match no checkpoint, so a crash before the next one discards them.
         """
         if len(self._journal.new) >= 8 * _RECOUNT_EVENTS:
-            rows = _changed_rows(self._store, self._journal, PendingSet())
-            self._stamp, self._journal = b"partial", _Journal()
+            rows = _changed_rows(self._store, self._take_journals(), PendingSet())
+            self._stamp = b"partial"
             self._store.write([*rows, (_STAMP, self._stamp)])
 
     def begin_checkpoint(
         self, lsn: int, pending: PendingSet
     ) -> tuple[Iterator[tuple[bytes, bytes]], Iterator[bytes]]:
         """Return the pairs to write and the keys to delete, computed when first iterated."""
-        stamp, journal = self._saving = lsn.to_bytes(8), self._journal
-        self._journal = _Journal()
-        rows = cache(partial(_changed_rows, self._store, journal, pending.copy()))
+        stamp, journals = self._saving = lsn.to_bytes(8), self._take_journals()
+        rows = cache(partial(_changed_rows, self._store, journals, pending.copy()))
 
         def puts() -> Iterator[tuple[bytes, bytes]]:
             yield from ((key, value) for key, value in rows() if value)
@@ -175,18 +202,24 @@ class DueCounts:
         if self._saving is not None:
             self._stamp, self._saving = self._saving[0], None
 
+    def _take_journals(self) -> list[_Journal]:
+        journals = [*self._sealed, self._journal]
+        self._sealed, self._journal = [], _Journal()
+        return journals
+
 
 def _changed_rows(
-    store: KeyValue, journal: _Journal, pending: PendingSet
+    store: KeyValue, journals: Sequence[_Journal], pending: PendingSet
 ) -> list[tuple[bytes, bytes]]:
     """Return the store's changed pairs. An empty value means that the key is obsolete."""
+    journal = journals[0] if len(journals) == 1 else _merged(journals)
     return [*_changed_pages(store, journal), *_changed_blocks(store, journal, pending)]
 
 
 def _changed_pages(store: KeyValue, journal: _Journal) -> Iterator[tuple[bytes, bytes]]:
-    added_ms, removed_ms = journal.changes(store)
+    removed_ms = _sorted_times([_column(journal.removed_ms), _undated_times(store, [journal])])
     for unit_ms, prefix in _PAGES.items():
-        added, removed = added_ms // unit_ms, removed_ms // unit_ms
+        added, removed = journal.added // unit_ms, removed_ms // unit_ms
         more, fewer = dict(_spans(added)), dict(_spans(removed))
         for number in sorted(more | fewer):
             first = number * _SPAN
