@@ -136,6 +136,9 @@ def _config(data: bytes) -> Feature:
     return "read"
 
 
+_LINE_WORDS = (b'{"', b'":', b"[", b"\\ud800", b"\n")
+
+
 def _jsonl(data: bytes) -> Feature:
     """Check that chunking does not affect records, and each one is rejected or publishable."""
     records = _split(data, len(data) or 1)
@@ -294,7 +297,8 @@ TARGETS = (
         largest=8192,
         memory_factor=512,
     ),
-    Target("jsonl", _jsonl, lambda: _LINES, _fix_up_line, (b'{"', b'":', b"[", b"\\ud800", b"\n")),
+    # A CSV row of two bytes becomes a record with an error message.
+    Target("jsonl", _jsonl, lambda: _LINES, _fix_up_line, _LINE_WORDS, memory_factor=256),
     Target("tokens", _token, lambda: [encode_token(_TOKEN)], mutate_message),
     Target("views", _views, _view_seeds, words=(b"\1", b"\x80", b"\xff")),
 )

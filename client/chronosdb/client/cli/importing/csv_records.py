@@ -60,7 +60,8 @@ class Header:
         try:
             return [Record(line, _encode(self._object(cells)))]
         except ValueError as error:
-            return [Record(line, error)]
+            # A batch may hold many errors, and each traceback would keep its row's frames alive.
+            return [Record(line, error.with_traceback(None))]
 
     def _object(self, cells: Sequence[str]) -> dict[str, object]:
         self._check_untitled(cells)
