@@ -88,14 +88,22 @@ def _call(data: bytes) -> Feature:
     if not line.sent:
         return "answer", _outcome(data)
     (answer,) = line.sent
-    asked, told = msgpack.unpackb(data), msgpack.unpackb(answer)
+    asked, told = _envelope(data), msgpack.unpackb(answer)
     assert told == [1, asked[1], asked[2] == "echo", asked[3] if asked[2] == "echo" else b""]
     return "question", asked[2] == "echo"
 
 
+def _envelope(data: bytes) -> list[Any]:
+    """Decode an RPC's four fields. A node skips any further ones, which later versions may add."""
+    unpacker = msgpack.Unpacker(max_buffer_size=len(data))
+    unpacker.feed(data)
+    unpacker.read_array_header()
+    return [unpacker.unpack() for _ in range(4)]
+
+
 def _outcome(data: bytes) -> Feature:
     """Decode a response body as a forwarded command's result and check that it round-trips."""
-    outcome, index = forwarding.unpack(msgpack.unpackb(data)[3])
+    outcome, index = forwarding.unpack(_envelope(data)[3])
     if isinstance(outcome, Result):
         assert forwarding.unpack(forwarding.pack(outcome, index)) == (outcome, index)
     return type(outcome).__name__
