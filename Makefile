@@ -47,7 +47,7 @@ format: $(READY) ## fix formatting and imports
 	$(BIN)/ruff check --fix --exit-zero .
 	$(BIN)/ruff format .
 
-bench: $(READY) ## measure the README's figures and record them in docs/performance.md
+bench: $(READY) ## measure ChronosDB and record the results in docs/performance.md (about 35 minutes)
 	$(BIN)/pip install --quiet --disable-pip-version-check matplotlib
 	$(BIN)/python -m bench headline --record
 
