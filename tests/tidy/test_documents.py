@@ -85,5 +85,5 @@ def test_the_readme_shows_make_demo_and_make_test() -> None:
 
 def test_package_pyproject_and_changelog_versions_agree() -> None:
     declared = pyproject()["project"]["version"]
-    assert version("chronosdb") == declared
+    assert version("chronosdb") == declared, "reinstall: pip install --no-deps -e ."
     assert declared in read("CHANGELOG.md")

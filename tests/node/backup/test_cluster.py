@@ -12,6 +12,7 @@ from chronosdb.node.backup.recover import Condition, plan_recovery, recover
 from chronosdb.node.configuration.config import Address, ConfigError
 from chronosdb.node.datadir.markers import RECOVERING
 from chronosdb.node.peers.peers import RemovedFromCluster
+from chronosdb.raft import LATEST_LEVEL
 from chronosdb.testing.machine import DATA_DIR
 from chronosdb.wal import Locked
 from tests.node.backup.support import START_MS, Vault, drain, new_cluster, pending, publish, source
@@ -97,7 +98,7 @@ async def test_updated_topics_still_accept_their_original_settings(autojump_cloc
     async with new_cluster("a") as nodes:
         restored = vault.restore(nodes["a"])
         assert restored.warnings == ["the replication of topic t was lowered from 3 to 1"]
-        assert restored.view.feature_level == 1
+        assert restored.view.feature_level == LATEST_LEVEL
         await nodes.start()
         async with nodes.library() as db:
             topic = await db.create_topic("t", replication=3, max_attempts=2)

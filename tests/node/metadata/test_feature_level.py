@@ -39,12 +39,12 @@ def levels(nodes):
 
 
 @asynccontextmanager
-async def mixed(_clock, old, started=NAMES, **settings):
+async def mixed(_clock, old, started=NAMES, level=0, **settings):
     schedule_by(0)
     async with trio.open_nursery() as nursery:
         nodes = Cluster(nursery, NAMES, 0, settings)
         for name in old:
-            install(nodes[name], 0)
+            install(nodes[name], level)
         for name in started:
             nodes[name].launch()
         for name in started:
@@ -115,7 +115,7 @@ async def test_every_node_refuses_a_rollback_before_the_level_is_committed(
             await nodes.any.mode._finalizer.finalize()
         for node in nodes.running:
             await node.kill()
-            with pytest.raises(ConfigError, match="has format 2"):
+            with pytest.raises(ConfigError, match=f"has format {LATEST_LEVEL + 1}"):
                 read_identity(replace(node.environment(), supported_level=0), DataDir(DATA_DIR))
         monkeypatch.undo()
         await nodes.start()
@@ -132,12 +132,26 @@ async def test_a_cluster_finalizes_by_itself_after_the_delay(autojump_clock):
         assert levels(nodes) == {LATEST_LEVEL}
 
 
-@pytest.mark.parametrize(("delay_ms", "level"), [(86_400_000, LATEST_LEVEL), (0, 0)])
-async def test_a_standalone_node_finalizes_at_start_unless_disabled(
-    autojump_clock, delay_ms, level
-):
+@pytest.mark.parametrize("old", range(LATEST_LEVEL))
+async def test_a_cluster_finalizes_from_every_released_level(autojump_clock, old):
+    async with mixed(autojump_clock, NAMES, level=old) as nodes, nodes.library() as db:
+        await roll(nodes, "n1", "n2")
+        with pytest.raises(Conflict, match="n3 runs an older version"):
+            await nodes["n1"].mode._finalizer.finalize()
+        assert levels(nodes) == {old}
+        await roll(nodes, "n3")
+        assert (await db.cluster.finalize_upgrade()).feature_level == LATEST_LEVEL
+        for node in nodes.running:
+            with pytest.raises(ConfigError, match="has format"):
+                read_identity(replace(node.environment(), supported_level=old), DataDir(DATA_DIR))
+
+
+@pytest.mark.parametrize("old", range(LATEST_LEVEL))
+@pytest.mark.parametrize("delay_ms", [86_400_000, 0])
+async def test_a_standalone_node_finalizes_at_start_unless_disabled(autojump_clock, delay_ms, old):
+    level = LATEST_LEVEL if delay_ms else old
     async with broker(autojump_clock, start=False, finalize_upgrade_after_ms=delay_ms) as node:
-        install(node, 0)
+        install(node, old)
         await node.start()
         await roll({"only": node}, "only")
         async with node.library() as db:

@@ -17,9 +17,12 @@ from chronosdb.raft.machine import commands
 class FeatureLevel(IntEnum):
     """A cluster-wide format version. Each release that adds a data format adds a level."""
 
-    #: The first release. Its nodes report no level.
+    #: Version 0.1.0. Its nodes report no level.
     BASE = 0
+    #: Version 0.2.0.
     V1 = 1
+    #: Version 0.3.0.
+    V2 = 2
 
 
 #: The highest level that this version supports.
