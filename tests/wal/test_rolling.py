@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from chronosdb.wal import Log, Record
+from chronosdb.wal import SEAL_KIND, Draft, Log, Record
 from tests.support.memory_disk import MemoryDisk
 from tests.wal.logs import DIRECTORY, SMALL, drafts, grow, open_log, records_of
 
@@ -187,3 +187,28 @@ def test_reads_reuse_open_files():
     for _ in range(10):
         log.read(records[-1].lsn)
     assert disk.calls.count("open") == opened
+
+
+def seal(log: Log) -> Record:
+    [record] = log.append([Draft(SEAL_KIND, 0, [], epoch=log.last_epoch())])
+    return record
+
+
+def test_a_seal_record_begins_a_segment_in_a_log_and_in_its_copy():
+    log, copy = open_log(MemoryDisk()), open_log(MemoryDisk())
+    log.append(drafts(0, 2))
+    first = seal(log)
+    log.append(drafts(2, 2))
+    second = seal(log)
+    copy.copy(log.raw(0, log.end_lsn) + log.raw(first.lsn, log.end_lsn) + log.raw(second.lsn, 64))
+    assert [segment.start.lsn for segment in log.segments()] == [0, first.lsn, second.lsn]
+    assert copy.segments() == log.segments()
+
+
+def test_a_seal_record_is_written_again_into_the_empty_segment_that_a_truncation_left():
+    log = open_log(MemoryDisk())
+    grow(log, groups=1)
+    lsn = seal(log).lsn
+    log.truncate(lsn)
+    seal(log)
+    assert [segment.start.lsn for segment in log.segments()] == [0, lsn]

@@ -34,7 +34,7 @@ from chronosdb.wal.layout import DataDir
 from chronosdb.wal.log import Log
 from chronosdb.wal.memory_kv import MemoryKV
 from chronosdb.wal.options import LogOptions
-from chronosdb.wal.record import HEADER_BYTES, Draft, Point, Record
+from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND, Draft, Point, Record
 from chronosdb.wal.recovery import Recovery
 from chronosdb.wal.segment import SegmentInfo
 from chronosdb.wal.verify import Problem, VerifyReport, verify
@@ -60,6 +60,7 @@ ViewsDamaged = ViewsCorrupt
 
 __all__ = [
     "HEADER_BYTES",
+    "SEAL_KIND",
     "BadCopy",
     "CorruptRecord",
     "DamagedRecord",

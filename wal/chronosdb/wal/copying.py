@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 from chronosdb.wal.codec import body_bytes
 from chronosdb.wal.errors import BadCopy, CorruptRecord, UnreadableRecord
-from chronosdb.wal.record import HEADER_BYTES
+from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wal.segment_reader import SegmentReader
 
@@ -83,7 +83,7 @@ def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn
 
     Each record's header claims that the log is synced up to some LSN. The write stops before a
     record whose claim is not yet true on this replica. Otherwise, crash recovery would mistake a
-    torn write for corruption.
+    torn write for corruption. It also stops before a record that begins a new segment.
     """
     stop = records[first].lsn + max_bytes
     end = first
@@ -91,6 +91,7 @@ def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn
         end < len(records)
         and records[end].next_lsn <= stop
         and records[end].synced_lsn <= synced_lsn
+        and (end == first or records[end].kind != SEAL_KIND)
     ):
         end += 1
     return end

@@ -26,7 +26,7 @@ from chronosdb.wal.inspection import inspect_log
 from chronosdb.wal.inventory import mark_start, remove_dropped, take_inventory
 from chronosdb.wal.log_reader import LogReader
 from chronosdb.wal.readable import ReadableLog
-from chronosdb.wal.record import Point
+from chronosdb.wal.record import SEAL_KIND, Point
 from chronosdb.wal.repair import (
     find_hole,
     padding_for_bad_blocks,
@@ -183,6 +183,8 @@ class Log(ReadableLog):
     def append(self, drafts: Sequence[Draft]) -> list[Record]:
         """Append a group of records to one segment in one write. Durable after the next `sync`.
 
+        A group whose first record is of `SEAL_KIND` begins a new segment.
+
         Raises:
             TooLarge: a body, or the group, exceeds its limit; nothing was written.
             DiskFull: a new segment was needed and the disk is full; nothing was written.
@@ -193,7 +195,10 @@ class Log(ReadableLog):
         if not drafts:
             return []
         nbytes = self.options.group_bytes(draft.nbytes for draft in drafts)
-        if nbytes > segment.capacity:
+        if drafts[0].kind == SEAL_KIND:
+            self._reserve(nbytes, emergency=True, seal=True)
+            segment = self._writer()
+        elif nbytes > segment.capacity:
             with self._fail_stop.watch():
                 segment = self._roll(segment)
         buffers, records, tail = encode_group(drafts, self._reader.tail, self._synced_lsn)
@@ -481,15 +486,15 @@ class Log(ReadableLog):
             capacity = max(records[first].nbytes, self.options.group_bytes_max)
         end = next_piece(records, first, capacity, self._synced_lsn)
         nbytes = records[end - 1].next_lsn - lsn
-        self._reserve(nbytes, emergency=True)
+        self._reserve(nbytes, emergency=True, seal=records[first].kind == SEAL_KIND)
         at = lsn - records[0].lsn
         self._write(self._writer(), [memoryview(raw)[at : at + nbytes]], records[first:end])
         return end
 
-    def _reserve(self, nbytes: int, *, emergency: bool) -> None:
+    def _reserve(self, nbytes: int, *, emergency: bool, seal: bool = False) -> None:
         segment = self._writer()
         with self._fail_stop.watch():
-            if nbytes > segment.capacity:
+            if seal or nbytes > segment.capacity:
                 if self.spendable(emergency=emergency) < nbytes:
                     raise DiskFull(f"no space for {nbytes} bytes in a new segment: free disk space")
                 segment = self._roll(segment) if self.end_lsn > segment.base_lsn else segment

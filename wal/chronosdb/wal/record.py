@@ -14,6 +14,8 @@ if TYPE_CHECKING:
 
 # The size of a record header; codec.py defines the layout.
 HEADER_BYTES = 64
+# A record of this kind seals the open segment and begins the next, in every copy of the log.
+SEAL_KIND = 0xFFFF
 
 _U16 = 1 << 16
 _U32 = 1 << 32

@@ -92,6 +92,8 @@ class Follower:
         self.high_watermark = high_watermark
         #: Segments below this LSN may be deleted, because the leader has deleted them.
         self._leader_start_lsn = 0
+        #: The live state of the segments below this LSN has been rewritten later in this log.
+        self._rewritten_below_lsn = 0
         self._wake = Signal()
         self._wake.set()
         #: `periodic` only: records were written, and not synced.
@@ -306,11 +308,11 @@ class Follower:
         committed = min(item.high_watermark, self._opened.log.end_lsn)
         if self._has_all(item):
             self.has_caught_up = True
-            if item.start_lsn > self._leader_start_lsn:
+            if item.start_lsn > self._rewritten_below_lsn:
                 self._wake.set()
             # Only after catching up: the live state of deleted segments is rewritten later in the
             # log.
-            self._leader_start_lsn = item.start_lsn
+            self._leader_start_lsn = self._rewritten_below_lsn = item.start_lsn
         if committed > self.high_watermark:
             self.high_watermark = committed
             self._wake.set()
@@ -327,11 +329,16 @@ class Follower:
         return epoch_starts[-1].lsn < item.high_watermark <= self._opened.log.end_lsn
 
     async def _drop_segments(self) -> None:
-        """Delete the segments that the leader has deleted and that a checkpoint covers."""
+        """Delete the segments that the leader has deleted and that a checkpoint covers.
+
+        A full disk has no space for a checkpoint. The next start can rebuild the state instead.
+        """
         log, state = self._opened.log, self._opened.state
         if state.saved_lsn < self._leader_start_lsn <= state.applied_lsn:
             await self.save()  # An idle partition does not come here after its next checkpoint.
         limit_lsn = min(self._leader_start_lsn, state.saved_lsn)
+        if limit_lsn < self._rewritten_below_lsn <= state.applied_lsn and not log.has_space():
+            limit_lsn = self._rewritten_below_lsn
         ends = [segment.end.lsn for segment in log.segments()[:-1] if segment.end.lsn <= limit_lsn]
         if not ends:
             return
