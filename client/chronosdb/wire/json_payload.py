@@ -10,6 +10,7 @@ import msgspec
 
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, check_payload
+from chronosdb.wire.pydantic_values import dump_pydantic
 from chronosdb.wire.text import quoted
 
 #: The default of `json=`. None cannot be the default, because it is the JSON value null.
@@ -21,7 +22,7 @@ _encode: Final = stdlib_json.JSONEncoder(
     ensure_ascii=False,
     allow_nan=False,
     separators=(",", ":"),
-    default=partial(msgspec.to_builtins, order="deterministic"),
+    default=partial(msgspec.to_builtins, order="deterministic", enc_hook=dump_pydantic),
 ).encode
 
 

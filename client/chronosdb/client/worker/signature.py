@@ -12,6 +12,7 @@ from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject
 from chronosdb.client.sync import SyncClient, SyncDelivery
+from chronosdb.client.worker.decoding import decoder
 from chronosdb.wire.event import Event
 
 #: Computes a value from an event and the client, which are both async or both blocking.
@@ -77,7 +78,7 @@ def _source(parameter: inspect.Parameter, where: str, asynchronous: bool) -> Sou
             f"{where} cannot be a {kind.__name__}: `{'async def' if asynchronous else 'def'}`"
             f" handlers receive a {delivery.__name__} and a {client.__name__}"
         )
-    decode = _decoder(kind, where)
+    decode = decoder(kind, where)
     label = kind.__name__ if isinstance(kind, type) else str(kind)
 
     def payload(event: Delivery, _db: object) -> object:
@@ -87,29 +88,3 @@ def _source(parameter: inspect.Parameter, where: str, asynchronous: bool) -> Sou
             raise Reject(f"cannot decode the payload as {label}: {error}") from None
 
     return payload
-
-
-def _decoder(kind: Any, where: str) -> Callable[[bytes], object]:
-    if kind is bytes:
-        return bytes
-    if kind is str:
-        return bytes.decode
-    try:
-        # A decoder accepts any class, and would then reject every event. A schema does not.
-        msgspec.json.schema(kind, schema_hook=_require_model)
-        return msgspec.json.Decoder(kind, dec_hook=_decode_model).decode
-    except (TypeError, NameError) as error:
-        raise TypeError(f"cannot decode JSON for {where}: {error}") from None
-
-
-def _require_model(kind: type) -> dict[str, Any]:
-    if kind is not object and not hasattr(kind, "model_validate_json"):
-        raise TypeError(
-            f"{kind.__name__} is not a built-in type, dataclass, TypedDict, msgspec Struct"
-            " or pydantic model"
-        )
-    return {"type": "object"}
-
-
-def _decode_model(kind: Any, value: object) -> object:
-    return value if kind is object else kind.model_validate_json(msgspec.json.encode(value))
