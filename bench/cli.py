@@ -13,7 +13,7 @@ import click
 
 from bench import headline
 from bench.case import Piece
-from bench.document import keep
+from bench.document import SECTIONS, keep, write_pages
 from bench.errors import BenchError
 from bench.measuring import Options, measure
 from bench.peers import suite
@@ -162,11 +162,17 @@ def _peers_command() -> click.Command:
 
 
 @click.command("record")
-@click.argument("section", type=click.Choice(["bench", "peers"]))
+@click.argument("section", type=click.Choice(list(SECTIONS)))
 @click.argument("results", type=click.Path(exists=True, dir_okay=False, path_type=Path))
 def _record(section: str, results: Path) -> None:
-    """Put the tables of a file that --json wrote into docs/performance.md, as --record does."""
+    """Put the tables of a file that --json wrote into docs/measured/, as --record does."""
     keep(section, read_record(results).tables)
+
+
+@click.command("pages")
+def _pages() -> None:
+    """Regenerate the tables in docs/measured/ and the README's figures from the records."""
+    write_pages()
 
 
 def _plot_command() -> click.Command:
@@ -227,7 +233,7 @@ def _shared_options() -> list[click.Parameter]:
         click.Option(
             ["--record"],
             is_flag=True,
-            help="Put tables and plots into docs/performance.md, every run into docs/measured/.",
+            help="Put every run, table and plot into docs/measured/, and update the README.",
         ),
     ]
 
@@ -238,6 +244,7 @@ main: Final = _AllByDefault(
         _peers_command(),
         _measuring_command("headline", inspect.getdoc(headline), headline.pieces),
         _record,
+        _pages,
         _plot_command(),
         *(_piece_command(name, build) for name, build in PIECES.items()),
     ],

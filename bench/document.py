@@ -1,26 +1,28 @@
-"""Generation of the marked table and plot sections of docs/performance.md."""
+"""Generation of the pages in docs/measured/ and of the README's figures."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-from bench import cells
+from bench import cells, figures
 from bench.case import Table
 from bench.errors import BenchError
 from bench.plots import draw
 from bench.record import Record, read_record, write_record
 
-DOCUMENT: Final = Path(__file__).parents[1] / "docs" / "performance.md"
-#: The directory for recorded results and plots.
-MEASURED: Final = DOCUMENT.parent / "measured"
+README: Final = Path(__file__).parents[1] / "README.md"
+#: The directory for each section's record, page and plots.
+MEASURED: Final = README.parent / "docs" / "measured"
+#: Section → the title of its page.
+SECTIONS: Final = {"bench": "Benchmark results", "peers": "Comparison with other systems"}
 
 
 def keep(section: str, tables: list[Table]) -> None:
-    """Add tables to a section's record, then regenerate its plots and Markdown.
+    """Add tables to a section's record, then regenerate its plots and the pages.
 
     Raises:
-        BenchError: the document has no such section, or the record is invalid.
+        BenchError: the README has no markers, or the record is invalid.
     """
     path = MEASURED / f"{section}.json"
     measured = [table for table in tables if any(result.runs for result in table.results)]
@@ -29,8 +31,26 @@ def keep(section: str, tables: list[Table]) -> None:
     plots = draw(record, section, MEASURED)
     for stale in set(MEASURED.glob(f"{section}-*.svg")) - set(plots):
         stale.unlink()
-    text = DOCUMENT.read_text()
-    DOCUMENT.write_text(replaced(text, section, markdown(record, plots)))
+    write_pages()
+
+
+def write_pages() -> None:
+    """Bring every generated page in line with the records."""
+    for path, text in pages().items():
+        path.write_text(text)
+
+
+def pages() -> dict[Path, str]:
+    """Return the text that the records give each section's page and the README."""
+    records = {section: read_record(MEASURED / f"{section}.json") for section in SECTIONS}
+    texts = {README: replaced(README.read_text(), "figures", figures.table(records))}
+    for section, title in SECTIONS.items():
+        texts[MEASURED / f"{section}.md"] = (
+            f"# {title}\n\nGenerated from [{section}.json]({section}.json) by `python -m bench"
+            " pages`. [Performance](../performance.md) explains the method and the columns.\n\n"
+            + markdown(records[section], sorted(MEASURED.glob(f"{section}-*.svg")))
+        )
+    return texts
 
 
 def replaced(document: str, section: str, text: str) -> str:
@@ -43,13 +63,13 @@ def replaced(document: str, section: str, text: str) -> str:
     before, found_begin, rest = document.partition(begin)
     _, found_end, after = rest.partition(end)
     if not found_begin or not found_end:
-        raise BenchError(f"{DOCUMENT} has no markers {begin} and {end}; add them")
+        raise BenchError(f"{README} has no markers {begin} and {end}; add them")
     return f"{before}{begin}\n\n{text}\n{end}{after}"
 
 
 def markdown(record: Record, plots: list[Path]) -> str:
     """Render all tables, then all plots, as Markdown."""
-    images = [f"![{plot.stem}](measured/{plot.name})\n" for plot in plots]
+    images = [f"![{plot.stem}]({plot.name})\n" for plot in plots]
     return "\n".join([*map(_table, record.tables), *images])
 
 

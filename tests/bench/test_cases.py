@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from bench import cells
+from bench import cells, figures
 from bench.case import Case, Figures, Piece, Result, Run, Table, empty_table, run_piece
-from bench.document import markdown, replaced
+from bench.document import README, markdown, pages, replaced
 from bench.errors import BenchError
 from bench.lab import Lab
 from bench.machine import Machine
@@ -148,6 +148,20 @@ def test_only_text_between_the_markers_is_replaced() -> None:
     assert replaced(once, "bench", "new\n") == once
 
 
+def test_the_generated_pages_match_the_records() -> None:
+    stale = [path.name for path, text in pages().items() if path.read_text() != text]
+    assert stale == [], "run python -m bench pages"
+    assert figures.UNMEASURED not in README.read_text()
+
+
+def test_the_readme_quotes_medians_and_marks_missing_figures() -> None:
+    rates = {"ChronosDB": [1000, 17_572, 90_000], "Redis": [5]}
+    text = figures.table(
+        {"bench": Record(), "peers": Record([table("connections", None, **rates)])}
+    )
+    assert "| 17,600/s; Redis 5/s, PostgreSQL (not measured)/s |" in text
+
+
 def test_a_document_without_markers_is_rejected() -> None:
     with pytest.raises(BenchError, match="no markers"):
         replaced("no marks here", "bench", "new")
@@ -168,5 +182,5 @@ def test_markdown_shows_date_machine_figures_and_failures() -> None:
         "",
         "broken failed: it did not start",
         "",
-        "![bench-publish](measured/bench-publish.svg)",
+        "![bench-publish](bench-publish.svg)",
     ]

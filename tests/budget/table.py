@@ -1,4 +1,4 @@
-"""Read and write the budgets in budgets.toml and their table in docs/performance.md."""
+"""Read and write the budgets in budgets.toml and their table in docs/measured/."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from tests.budget.counting import PARTS
 TOLERANCE: Final = 0.2
 
 _FILE: Final = Path(__file__).with_name("budgets.toml")
-_DOCUMENT: Final = Path(__file__).parents[2] / "docs" / "performance.md"
+_DOCUMENT: Final = Path(__file__).parents[2] / "docs" / "measured" / "budgets.md"
 _BEGIN: Final = "<!-- what an event costs: made by `python -m tests.budget --write` -->\n"
 _END: Final = "<!-- end of what an event costs -->\n"
 
@@ -27,7 +27,7 @@ def budgets() -> Budgets:
 
 
 def documented() -> str:
-    """Return the budget table in docs/performance.md."""
+    """Return the budget table in docs/measured/budgets.md."""
     return _DOCUMENT.read_text().partition(_BEGIN)[2].partition(_END)[0]
 
 

@@ -12,7 +12,7 @@ from tests.tidy.test_seams import SEAMS
 
 DOCUMENTS = sorted(
     str(path.relative_to(ROOT))
-    for pattern in ("*.md", "docs/*.md", "*/README.md", "*/FORMAT.md")
+    for pattern in ("*.md", "docs/**/*.md", "*/README.md", "*/FORMAT.md")
     for path in ROOT.glob(pattern)
 )
 NODE = ROOT / "node/chronosdb/node"
