@@ -67,4 +67,4 @@ def _prepared(load: Load) -> list[tuple[Partition, RequestFactory]]:
 async def _send(db: Client, turns: Iterator[tuple[Partition, RequestFactory]]) -> None:
     cluster = db._cluster  # noqa: SLF001 - no public API sends encoded batches
     for partition, ask in turns:
-        await cluster.call(ask, m.Published, partition)
+        await cluster.finish(partition, ask, None, m.Published)

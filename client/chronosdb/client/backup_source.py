@@ -5,21 +5,15 @@ from __future__ import annotations
 from contextlib import suppress
 from typing import Final, TypeVar
 
-import anyio
-
 from chronosdb.client.client import Client
-from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.network.pool import CONNECT_TIMEOUT_S
 from chronosdb.client.topics import Topics
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, ProtocolError
 
-R = TypeVar("R")
+R = TypeVar("R", bound=m.Message)
 
 _METADATA_ATTEMPTS: Final = 5
-#: Nodes that do not support this feature level disconnect on backup requests.
-_LEVEL: Final = 1
 
 
 class BackupSource:
@@ -32,11 +26,12 @@ class BackupSource:
     async def metadata(self) -> tuple[str, bytes]:
         """Return the cluster id and a snapshot of all metadata committed before this call."""
         for _ in range(_METADATA_ATTEMPTS):
-            page = await self._metadata_page(None, 0)
+            page = await self._cluster.call(m.ReadMetadata(0, None, 0))
             with suppress(Conflict):  # The node replaced the image between two pages.
                 image = bytearray(page.data)
                 while len(image) < page.total:
-                    image += _nonempty((await self._metadata_page(page.version, len(image))).data)
+                    more = await self._cluster.call(m.ReadMetadata(0, page.version, len(image)))
+                    image += _nonempty(more.data)
                 return page.cluster_id, bytes(image)
         raise Overloaded(
             "cannot read the cluster metadata because concurrent backups keep replacing"
@@ -53,8 +48,7 @@ class BackupSource:
             Conflict: the leader runs a version that does not support backups.
         """
         await self._topics.partitions(log.topic)
-        await self._check_version(Partition(log.topic, log.partition))
-        return await self._call(log, lambda n: m.DescribeLog(n, log, pause_ms), m.LogRange)
+        return await self._call(log, m.DescribeLog(0, log, pause_ms))
 
     async def read(self, log: m.LogName, start: m.LogPoint, max_bytes: int) -> bytes:
         """Return one or more whole records of a partition's log, from log position `start`.
@@ -64,38 +58,18 @@ class BackupSource:
             Conflict: the log no longer contains `start`.
         """
         data = b""
-
-        def make_request(request: int) -> m.Message:
-            return m.ReadLog(request, log, start, max_bytes, len(data))
-
         while True:
-            page = await self._call(log, make_request, m.LogPage)
+            page = await self._call(log, m.ReadLog(0, log, start, max_bytes, len(data)))
             data += _nonempty(page.data)
             if len(data) >= page.total:
                 return data
 
-    async def _call(self, log: m.LogName, make_request: RequestFactory, expected: type[R]) -> R:
+    async def _call(self, log: m.LogName, request: m.Request[R]) -> R:
         try:
-            return await self._cluster.call(
-                make_request, expected, Partition(log.topic, log.partition)
-            )
+            return await self._cluster.call(request, Partition(log.topic, log.partition))
         except ChronosError as error:
             error.message = f"cannot back up {log.topic}/{log.partition}: {error.message}"
             raise
-
-    async def _check_version(self, partition: Partition) -> None:
-        leader = None
-        with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
-            leader = (await self._cluster.connection(partition)).welcome
-        if leader is not None and leader.feature_level < _LEVEL:
-            raise Conflict(
-                f"node {leader.node_id} does not support backups: upgrade all nodes first"
-            )
-
-    async def _metadata_page(self, version: int | None, skip: int) -> m.MetadataPage:
-        return await self._cluster.call_upgraded(
-            _LEVEL, lambda n: m.ReadMetadata(n, version, skip), m.MetadataPage
-        )
 
 
 def _nonempty(data: memoryview) -> memoryview:

@@ -103,7 +103,7 @@ class Client:
     async def ping(self) -> float:
         """Return the round-trip time to a node in milliseconds."""
         started_s = anyio.current_time()
-        await self._cluster.call(m.Ping, m.Pong)
+        await self._cluster.call(m.Ping(0))
         return (anyio.current_time() - started_s) * 1000
 
     # ---- topics ------------------------------------------------------------------------------
@@ -139,9 +139,7 @@ class Client:
         check_partitions(partitions)
         safety = check_safety(replication, min_insync, acks)
         checked = {**check_settings(settings, retention), **safety}
-        reply = await self._cluster.call(
-            lambda request: m.CreateTopic(request, name, partitions, checked), m.TopicReply
-        )
+        reply = await self._cluster.call(m.CreateTopic(0, name, partitions, checked))
         self._cluster.update_topic(reply)
         return reply.topic
 
@@ -167,15 +165,13 @@ class Client:
         check_name("topic", name)
         changes = {**check_settings(settings, retention), **check_safety(None, None, acks)}
         names = check_reset(reset)
-        reply = await self._cluster.call_upgraded(
-            1, lambda request: m.UpdateTopic(request, name, changes, names), m.TopicReply
-        )
+        reply = await self._cluster.call(m.UpdateTopic(0, name, changes, names))
         self._cluster.update_topic(reply)
         return reply.topic
 
     async def topics(self) -> list[TopicInfo]:
         """Return all topics, sorted by name."""
-        return (await self._cluster.call(m.ListTopics, m.TopicsReply)).topics
+        return (await self._cluster.call(m.ListTopics(0))).topics
 
     async def topic(self, name: str) -> TopicInfo:
         """Return a topic's partition count, settings and leaders.
@@ -358,12 +354,9 @@ class Client:
         async def commit(effects: EffectList) -> m.Committed | None:
             if not effects.count:
                 return None
-            request = partial(
-                m.Transact,
-                transaction_id=given or self._ids.token(),
-                effects=EffectList.encode([effects]),
-            )
-            return await self._cluster.call(request, m.Committed)
+            transaction_id = given or self._ids.token()
+            request = m.Transact(0, transaction_id, EffectList.encode([effects]))
+            return await self._cluster.call(request)
 
         return TransactionBlock(self._seams, commit)
 
@@ -647,7 +640,7 @@ class Client:
 
     async def stats(self) -> NodeStats:
         """Return the statistics of one node and its topics, as shown by `chronos top`."""
-        return (await self._cluster.call(m.Stats, m.StatsReply)).node
+        return (await self._cluster.call(m.Stats(0))).node
 
     async def delete_topic(self, name: str) -> None:
         """Permanently delete a topic with its groups, schedules and events, even pending ones.
@@ -659,7 +652,7 @@ class Client:
             Conflict: the topic has connected consumers.
         """
         check_name("topic", name)
-        await self._cluster.delete(lambda request: m.DeleteTopic(request, name))
+        await self._cluster.delete(m.DeleteTopic(0, name))
         self._topics.forget(name)
 
     async def groups(self, topic: str) -> list[GroupSummary]:
@@ -669,9 +662,7 @@ class Client:
             NotFound: no such topic.
         """
         check_name("topic", topic)
-        reply = await self._cluster.call(
-            lambda request: m.ListGroups(request, topic), m.GroupsReply
-        )
+        reply = await self._cluster.call(m.ListGroups(0, topic))
         return reply.groups
 
     async def group(self, topic: str, name: str) -> GroupInfo:
@@ -682,9 +673,7 @@ class Client:
         """
         check_name("topic", topic)
         check_name("group", name)
-        reply = await self._cluster.call(
-            lambda request: m.DescribeGroup(request, topic, name), m.GroupReply
-        )
+        reply = await self._cluster.call(m.DescribeGroup(0, topic, name))
         return reply.group
 
     async def reset_group(
@@ -711,9 +700,7 @@ class Client:
         check_name("group", name)
         place = check_start(to, "to", self._seams.now_ms())
         dry, forced = bool(dry_run), bool(force)
-        reply = await self._cluster.call(
-            lambda request: m.ResetGroup(request, topic, name, place, dry, forced), m.GroupMoved
-        )
+        reply = await self._cluster.call(m.ResetGroup(0, topic, name, place, dry, forced))
         return reply.moves
 
     async def delete_group(self, topic: str, name: str) -> None:
@@ -725,4 +712,4 @@ class Client:
         """
         check_name("topic", topic)
         check_name("group", name)
-        await self._cluster.delete(lambda request: m.DeleteGroup(request, topic, name))
+        await self._cluster.delete(m.DeleteGroup(0, topic, name))

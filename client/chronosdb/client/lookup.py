@@ -3,18 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire import partition_for
 from chronosdb.wire.errors import AuthError
-
-#: Partitions queried concurrently.
-IN_FLIGHT: Final = 64
 
 
 async def find_event(
@@ -55,15 +50,8 @@ async def _find_in(
     *,
     key: bytes | None = None,
 ) -> StoredEvent | None:
-    candidates = [Partition(topic, number) for number in numbers]
-    requests = ((partition, _get(partition, partitions, message_id), 1) for partition in candidates)
-    replies = await cluster.call_all(requests, m.GetReply, IN_FLIGHT)
-    for partition, reply in zip(candidates, replies, strict=True):
-        if reply.state and key in {None, (event := stored_event(partition.number, reply)).key}:
+    requests = [m.Get(0, topic, number, message_id, partitions) for number in numbers]
+    for request, reply in zip(requests, await cluster.call_each(requests), strict=True):
+        if reply.state and key in {None, (event := stored_event(request.partition, reply)).key}:
             return event
     return None
-
-
-def _get(partition: Partition, partitions: int, message_id: bytes) -> RequestFactory:
-    topic, number = partition
-    return lambda request: m.Get(request, topic, number, message_id, partitions)

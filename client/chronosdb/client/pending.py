@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, Literal
 
 from chronosdb.client.checked_column import checked_column
-from chronosdb.client.lookup import IN_FLIGHT, find_elsewhere, has_no_key
+from chronosdb.client.lookup import find_elsewhere, has_no_key
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, text_id
 from chronosdb.wire import EventBatch, partition_for
@@ -51,6 +50,11 @@ class PendingFilter:
     end_ms: int
     key: bytes | None
 
+    @property
+    def criteria(self) -> tuple[int, int, bytes | None]:
+        """The fields that select events in a request."""
+        return self.start_ms, self.end_ms, self.key
+
     def partitions(self, count: int) -> Sequence[int]:
         """Return the partitions that can hold matching events."""
         return range(count) if self.key is None else [partition_for(self.key, b"", count)]
@@ -76,11 +80,11 @@ async def list_pending(
 
 async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: int) -> int:
     """Count the matching pending events in all partitions."""
-    requests = (
-        (Partition(selection.topic, index), _count(selection, index), 1)
+    requests = [
+        m.CountPending(0, selection.topic, index, *selection.criteria)
         for index in selection.partitions(partitions)
-    )
-    return sum(reply.count for reply in await cluster.call_all(requests, m.Counted, IN_FLIGHT))
+    ]
+    return sum(reply.count for reply in await cluster.call_each(requests))
 
 
 async def cancel_where(
@@ -92,9 +96,9 @@ async def cancel_where(
         after: Place | None = None
         while True:
             reply = await cluster.call(
-                _cancel_where(selection, index, after, dry_run=dry_run),
-                m.CancelledWhere,
-                Partition(selection.topic, index),
+                m.CancelWhere(
+                    0, selection.topic, index, *selection.criteria, after, MAX_PAGE_ROWS, dry_run
+                )
             )
             total += reply.count
             after = reply.next
@@ -117,26 +121,27 @@ async def change_event(
     Without `key`, this changes the event that has no key. If there is none, it changes the events
     with this id in all partitions, because the id may have been published under several keys.
     """
+
+    def change(index: int) -> m.Change:
+        return m.Change(0, topic, index, message_id, due_ms, partitions)
+
     routed = Partition(topic, partition_for(key, message_id, partitions))
-    reply = await cluster.call(_change(routed, partitions, message_id, due_ms), m.Changed, routed)
+    reply = await cluster.call(change(routed.number))
     outcome = _outcome(reply)
     if key is not None and outcome == "not_found":
         found = None
         with suppress(AuthError):  # A user may be allowed to change events but not to read them.
             found = await find_elsewhere(cluster, topic, message_id, key, partitions)
         if found is not None:
-            actual = Partition(topic, found.partition)
-            request = _change(actual, partitions, message_id, due_ms)
-            outcome = _outcome(await cluster.call(request, m.Changed, actual))
+            outcome = _outcome(await cluster.call(change(found.partition)))
     is_complete = (
         key is not None
         or partitions == 1
         or (outcome != "not_found" and await has_no_key(cluster, routed, partitions, message_id))
     )
     if not is_complete:
-        others = (Partition(topic, index) for index in range(partitions) if index != routed.number)
-        requests = ((one, _change(one, partitions, message_id, due_ms), 1) for one in others)
-        replies = await cluster.call_all(requests, m.Changed, IN_FLIGHT)
+        others = [index for index in range(partitions) if index != routed.number]
+        replies = await cluster.call_each([change(index) for index in others])
         outcome = min(outcome, *map(_outcome, replies), key=_OUTCOMES.index)
     return ChangeResult(text_id(message_id), outcome)
 
@@ -161,27 +166,15 @@ class _Cursor:
     async def next(self) -> StoredEvent | None:
         """Return the next event, or None at the end."""
         while not self._rows and self._more:
-            partition = Partition(self._selection.topic, self._partition)
-            page = await self._cluster.call(self._list_request, m.PendingPage, partition)
+            where = self._selection.topic, self._partition, *self._selection.criteria
+            page = await self._cluster.call(
+                m.ListPending(0, *where, self._after, self._limit, self._page_bytes)
+            )
             self._rows = _events(self._partition, page)[::-1]
             self._after = page.next
             self._limit = min(2 * self._limit, self._limit_max)
             self._more = page.next is not None
         return self._rows.pop() if self._rows else None
-
-    def _list_request(self, request: int) -> m.ListPending:
-        w = self._selection
-        return m.ListPending(
-            request,
-            w.topic,
-            self._partition,
-            w.start_ms,
-            w.end_ms,
-            w.key,
-            self._after,
-            self._limit,
-            self._page_bytes,
-        )
 
 
 async def _push(
@@ -213,35 +206,6 @@ def _events(partition: int, page: m.PendingPage) -> list[StoredEvent]:
         )
         for i in range(batch.count)
     ]
-
-
-def _count(selection: PendingFilter, partition: int) -> RequestFactory:
-    return lambda request: m.CountPending(
-        request, selection.topic, partition, selection.start_ms, selection.end_ms, selection.key
-    )
-
-
-def _cancel_where(
-    selection: PendingFilter, partition: int, after: Place | None, *, dry_run: bool
-) -> Callable[[int], m.CancelWhere]:
-    return lambda request: m.CancelWhere(
-        request,
-        selection.topic,
-        partition,
-        selection.start_ms,
-        selection.end_ms,
-        selection.key,
-        after,
-        MAX_PAGE_ROWS,
-        dry_run,
-    )
-
-
-def _change(
-    partition: Partition, partitions: int, message_id: bytes, due_ms: int | None
-) -> RequestFactory:
-    topic, number = partition
-    return lambda request: m.Change(request, topic, number, message_id, due_ms, partitions)
 
 
 def _outcome(reply: m.Changed) -> Outcome:

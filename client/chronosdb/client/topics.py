@@ -32,17 +32,14 @@ class Topics:
 
     async def describe(self, name: str) -> m.TopicInfo:
         """Fetch a topic's current description, or raise NotFound."""
-
-        def make_request(request: int) -> m.Message:
-            return m.DescribeTopic(request, name)
-
+        request = m.DescribeTopic(0, name)
         try:
-            reply = await self._cluster.call(make_request, m.TopicReply)
+            reply = await self._cluster.call(request)
         except NotFound:
             if not self._cluster.clustered:
                 raise
             # That node may be lagging. If the topic exists, its leader knows it.
-            reply = await self._cluster.call(make_request, m.TopicReply, Partition(name, 0))
+            reply = await self._cluster.call(request, Partition(name, 0))
         self._cluster.update_topic(reply)
         return reply.topic
 

@@ -59,7 +59,7 @@ class Session:
         self.state = State.OPENING
         self._frames = FrameDecoder(MAX_HANDSHAKE_FRAME_BYTES)
         self._handshake_sent: set[Role] = set()
-        self._decode: Callable[[bytes], m.ClientMessage | m.ServerMessage] = (
+        self._decode: Callable[[bytes], m.Message] = (
             m.decode_from_client if role is Role.SERVER else m.decode_from_server
         )
 
@@ -82,7 +82,7 @@ class Session:
         """Add bytes from the peer; then call `next_message` until it returns None."""
         self._frames.feed(data)
 
-    def next_message(self) -> m.ClientMessage | m.ServerMessage | None:
+    def next_message(self) -> m.Message | None:
         """Return the peer's next message, or None if more bytes are needed.
 
         Raises:
@@ -107,7 +107,7 @@ class Session:
         """Whether a message would be cut off if the connection ended now."""
         return self._frames.partial
 
-    def _decode_checked(self, body: bytes) -> m.ClientMessage | m.ServerMessage:
+    def _decode_checked(self, body: bytes) -> m.Message:
         if len(body) > MAX_CONTROL_FRAME_BYTES and not _may_be_large(body):
             raise ProtocolError(
                 f"received a message of {len(body)} bytes; only messages with columns (packed "

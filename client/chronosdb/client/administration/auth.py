@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from typing import Final, TypeVar
+from typing import Final
 
 from chronosdb.client.arguments import check_count, check_name, check_text, span_ms
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
@@ -21,8 +20,6 @@ from chronosdb.wire.limits import (
 )
 from chronosdb.wire.messages import Access, RoleInfo, UserInfo
 from chronosdb.wire.tokens import hash_token, new_token
-
-R = TypeVar("R", bound=m.Answer)
 
 _LIFETIME_MAX_MS: Final = 36_600 * 86_400_000
 _LIMIT_MAX: Final = 1_000_000_000
@@ -76,8 +73,8 @@ class AuthAdmin:
         hashed = None if token is None else hash_token(token)
         listed, lifetime_ms = _grants(grants), _lifetime_ms(expires_after)
         settings = (certificate or "", max_connections or 0, publish_rate or 0)
-        reply = await self._call(
-            lambda r: m.CreateUser(r, name, listed, hashed, lifetime_ms, *settings), m.UserReply
+        reply = await self._cluster.call(
+            m.CreateUser(0, name, listed, hashed, lifetime_ms, *settings)
         )
         return IssuedToken(reply.user, token)
 
@@ -92,7 +89,7 @@ class AuthAdmin:
         """Change the settings of a user that are not None; see `create_user`."""
         settings = (certificate, max_connections, publish_rate)
         _check_user(name, *settings)
-        return (await self._call(lambda r: m.UpdateUser(r, name, [], *settings), m.UserReply)).user
+        return (await self._cluster.call(m.UpdateUser(0, name, [], *settings))).user
 
     async def rotate_token(
         self, name: str, *, grace: Duration = 0, expires_after: Duration | None = None
@@ -101,34 +98,28 @@ class AuthAdmin:
         _check_account("user", name)
         token = new_token(self._seams.random_bytes)
         times_ms = _lifetime_ms(expires_after), span_ms("grace", grace, _LIFETIME_MAX_MS)
-        reply = await self._call(
-            lambda r: m.RotateToken(r, name, hash_token(token), *times_ms), m.UserReply
-        )
+        reply = await self._cluster.call(m.RotateToken(0, name, hash_token(token), *times_ms))
         return IssuedToken(reply.user, token)
 
     async def delete_user(self, name: str) -> None:
         """Delete a user, close its connections and pause its schedules."""
         _check_account("user", name)
-        await self._delete(lambda r: m.DeleteUser(r, name))
+        await self._cluster.delete(m.DeleteUser(0, name))
 
     async def users(self) -> list[UserInfo]:
         """Return all users except the built-in `admin`, sorted by name."""
         found: list[UserInfo] = []
-
-        def next_page(request: int) -> m.ListUsers:
-            return m.ListUsers(request, found[-1].name if found else "")
-
-        while page := (await self._call(next_page, m.UsersPage)).users:
+        after = ""
+        while page := (await self._cluster.call(m.ListUsers(0, after))).users:
             found += page
+            after = page[-1].name
         return found
 
     async def grant(self, user: str, *grants: str) -> UserInfo:
         """Add grants or roles to a user. They also apply to its open connections."""
         _check_account("user", user)
         listed = _grants(grants)
-        reply = await self._call(
-            lambda r: m.UpdateUser(r, user, listed, None, None, None), m.UserReply
-        )
+        reply = await self._cluster.call(m.UpdateUser(0, user, listed, None, None, None))
         return reply.user
 
     async def revoke(self, user: str, *grants: str) -> None:
@@ -139,28 +130,26 @@ class AuthAdmin:
         """
         _check_account("user", user)
         listed = _grants(grants)
-        await self._delete(lambda r: m.RevokeGrants(r, user, listed))
+        await self._cluster.delete(m.RevokeGrants(0, user, listed))
 
     async def put_role(self, name: str, grants: Iterable[str]) -> None:
         """Create a role, or replace its grants."""
         _check_account("role", name)
         listed = _grants(grants)
-        await self._call(lambda r: m.PutRole(r, name, listed), m.Done)
+        await self._cluster.call(m.PutRole(0, name, listed))
 
     async def delete_role(self, name: str) -> None:
         """Delete a role. Raise Conflict if a user has it."""
         _check_account("role", name)
-        await self._delete(lambda r: m.DeleteRole(r, name))
+        await self._cluster.delete(m.DeleteRole(0, name))
 
     async def roles(self) -> list[RoleInfo]:
         """Return all roles except the built-in `admin`, sorted by name."""
         found: list[RoleInfo] = []
-
-        def next_page(request: int) -> m.ListRoles:
-            return m.ListRoles(request, found[-1].name if found else "")
-
-        while page := (await self._call(next_page, m.RolesPage)).roles:
+        after = ""
+        while page := (await self._cluster.call(m.ListRoles(0, after))).roles:
             found += page
+            after = page[-1].name
         return found
 
     async def can(self, user: str | None, grant: str) -> Access:
@@ -171,19 +160,12 @@ class AuthAdmin:
         if user is not None:
             _check_account("user", user)
         check_text("grant", grant, MAX_REASON_CHARS)
-        return (await self._call(lambda r: m.CheckAccess(r, user, grant), m.AccessReply)).access
+        return (await self._cluster.call(m.CheckAccess(0, user, grant))).access
 
     async def whoami(self) -> str | None:
         """Return the caller's user name, or None if the node does not require authentication."""
         access = await self.can(None, "operate")
         return access.user if access.enforced else None
-
-    async def _call(self, make_request: RequestFactory, expected: type[R]) -> R:
-        return await self._cluster.call_upgraded(1, make_request, expected)
-
-    async def _delete(self, make_request: RequestFactory) -> None:
-        await self.whoami()  # Fails with a clear error if the nodes are too old to have users.
-        await self._cluster.delete(make_request)
 
 
 def _check_account(what: str, name: str) -> None:

@@ -5,11 +5,7 @@ from __future__ import annotations
 from chronosdb.client.arguments import check_count, check_name, check_text
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.wire import messages as m
-from chronosdb.wire.limits import (
-    MAX_ADDRESS_CHARS,
-    MAX_PARTITIONS_PER_TOPIC,
-    MAX_REPLICATION,
-)
+from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_PARTITIONS_PER_TOPIC, MAX_REPLICATION
 from chronosdb.wire.messages import ClusterState, PartitionState, UpgradeStatus
 
 
@@ -44,7 +40,7 @@ class ClusterAdmin:
         check_name("node", node)
         check_text("peer_address", peer_address, MAX_ADDRESS_CHARS)
         check_text("rack", rack, MAX_ADDRESS_CHARS)
-        await self._cluster.call(lambda r: m.AddNode(r, node, peer_address, rack), m.Done)
+        await self._cluster.call(m.AddNode(0, node, peer_address, rack))
 
     async def drain(self, node: str, *, undo: bool = False) -> int:
         """Start moving all replicas off a node, and return the number of moves left.
@@ -55,7 +51,7 @@ class ClusterAdmin:
             NotFound: no such node.
         """
         check_name("node", node)
-        return (await self._cluster.call(lambda r: m.DrainNode(r, node, bool(undo)), m.Moves)).left
+        return (await self._cluster.call(m.DrainNode(0, node, bool(undo)))).left
 
     async def remove(self, node: str, *, force: bool = False) -> int:
         """Drain a node and remove it permanently; return the number of replica moves left.
@@ -68,9 +64,7 @@ class ClusterAdmin:
             NotFound: no such node.
         """
         check_name("node", node)
-        return (
-            await self._cluster.call(lambda r: m.RemoveNode(r, node, bool(force)), m.Moves)
-        ).left
+        return (await self._cluster.call(m.RemoveNode(0, node, bool(force)))).left
 
     async def transfer(
         self, to: str, *, topic: str | None = None, partition: int = 0, unclean: bool = False
@@ -88,9 +82,7 @@ class ClusterAdmin:
         if topic is not None:
             check_name("topic", topic)
         check_count("partition", partition, 0, MAX_PARTITIONS_PER_TOPIC - 1)
-        await self._cluster.call(
-            lambda r: m.TransferLeader(r, topic, partition, to, bool(unclean)), m.Done
-        )
+        await self._cluster.call(m.TransferLeader(0, topic, partition, to, bool(unclean)))
 
     async def rebalance(self, *, cancel: bool = False) -> int:
         """Start spreading replicas and leaders evenly across nodes and racks.
@@ -98,7 +90,7 @@ class ClusterAdmin:
         Return the number of moves between nodes that are still to be done. With `cancel`, stop a
         rebalance in progress instead.
         """
-        return (await self._cluster.call(lambda r: m.Rebalance(r, bool(cancel)), m.Moves)).left
+        return (await self._cluster.call(m.Rebalance(0, bool(cancel)))).left
 
     async def set_replication(self, topic: str, replication: int) -> int:
         """Set the replication factor of a topic and its dead-letter topic.
@@ -111,7 +103,7 @@ class ClusterAdmin:
         """
         check_name("topic", topic)
         check_count("replication", replication, 1, MAX_REPLICATION)
-        reply = await self._cluster.call(lambda r: m.SetReplication(r, topic, replication), m.Moves)
+        reply = await self._cluster.call(m.SetReplication(0, topic, replication))
         return reply.left
 
     async def upgrade_status(self) -> UpgradeStatus:
@@ -120,7 +112,7 @@ class ClusterAdmin:
         Raises:
             Conflict: no reachable node is new enough to report it.
         """
-        return (await self._cluster.call_upgraded(1, m.DescribeUpgrade, m.UpgradeReply)).status
+        return (await self._cluster.call(m.DescribeUpgrade(0))).status
 
     async def finalize_upgrade(self) -> UpgradeStatus:
         """Enable the new version's data formats. Afterwards no node can be downgraded.
@@ -128,7 +120,7 @@ class ClusterAdmin:
         Raises:
             Conflict: a node runs an older version, or is unreachable.
         """
-        return (await self._cluster.call_upgraded(1, m.FinalizeUpgrade, m.UpgradeReply)).status
+        return (await self._cluster.call(m.FinalizeUpgrade(0))).status
 
     async def _describe(self, topic: str | None) -> m.ClusterReply:
-        return await self._cluster.call(lambda r: m.DescribeCluster(r, topic), m.ClusterReply)
+        return await self._cluster.call(m.DescribeCluster(0, topic))

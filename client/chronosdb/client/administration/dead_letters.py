@@ -19,7 +19,7 @@ import anyio
 
 from chronosdb.client.arguments import check_count, check_name, check_rate, time_ms
 from chronosdb.client.checked_column import checked_column
-from chronosdb.client.consuming.runs import Run, encode_runs, runs_of
+from chronosdb.client.consuming.runs import encode_runs, runs_of
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
@@ -140,13 +140,16 @@ class Pages:
         if not self._places:
             raise StopAsyncIteration
         partition, position = self._places[0]
-        make_request = _list(self._name, partition, position)
-        where = Partition(self._name, partition)
-        page = await self._cluster.call(make_request, m.DeadLettersPage, where)
+        request = m.ListDeadLetters(0, self._name, partition, position, PAGE_ROWS)
+        page = await self._cluster.call(request)
         found = self._matching(partition, page)
         if found and self._create_group and page.since_ms is None:
-            await self._cluster.call(settle_letters(where, (), "redriven"), m.Done, where)
-            page = await self._cluster.call(make_request, m.DeadLettersPage, where)
+            # Settling no letters only creates the group.
+            nothing = encode_runs(())
+            await self._cluster.call(
+                m.SettleDeadLetters(0, self._name, partition, nothing, "redriven")
+            )
+            page = await self._cluster.call(request)
             found = self._matching(partition, page)
         self._places.popleft()
         if page.next is not None:
@@ -265,22 +268,6 @@ def _new_id(place: _Place, message_id: bytes) -> bytes:
     return (REDRIVE_PREFIX + digest).encode()
 
 
-def settle_letters(
-    where: Partition, runs: Iterable[Run], outcome: str
-) -> Callable[[int], m.Message]:
-    """Build a request that marks dead letters as handled: either republished or discarded.
-
-    The node tracks handled dead letters in an internal consumer group. A request that lists no dead
-    letters only creates that group.
-    """
-    column = encode_runs(runs)
-    return lambda request: m.SettleDeadLetters(request, *where, column, outcome)
-
-
-def _list(topic: str, partition: int, position: int) -> Callable[[int], m.Message]:
-    return lambda request: m.ListDeadLetters(request, topic, partition, position, PAGE_ROWS)
-
-
 class _Pacer:
     """Spaces out batches of events to keep to a rate per second; None means no limit."""
 
@@ -375,9 +362,7 @@ class DeadLetters:
             remaining = None
             while remaining is None or remaining:
                 await pacer.wait()
-                done: m.DeadLettersRetried = await self._cluster.call_upgraded(
-                    1, partial(request, ids=some, remaining=remaining), m.DeadLettersRetried
-                )
+                done = await self._cluster.call(request(0, ids=some, remaining=remaining))
                 pacer.sent(done.retried)
                 retried, skipped = retried + done.retried, skipped + done.skipped
                 remaining = done.remaining
@@ -456,7 +441,7 @@ class DeadLetters:
 
     async def _warn_of_other_groups(self, topic: str, letter: DeadLetter) -> None:
         try:
-            reply = await self._cluster.call(partial(m.ListGroups, topic=topic), m.GroupsReply)
+            reply = await self._cluster.call(m.ListGroups(0, topic))
         except ChronosError:
             return  # The warning is not worth failing the redrive for.
         if letter.offset < 0:
@@ -492,9 +477,10 @@ class DeadLetters:
         for found in letters:
             positions[found.partition].append(found.position)
         for number, some in positions.items():
-            partition = Partition(dead_letter_topic(topic), number)
-            make_request = settle_letters(partition, runs_of(some), outcome)
-            await self._cluster.call(make_request, m.Done, partition)
+            runs = encode_runs(runs_of(some))
+            await self._cluster.call(
+                m.SettleDeadLetters(0, dead_letter_topic(topic), number, runs, outcome)
+            )
 
 
 def _events_among(letters: Sequence[Found]) -> list[Found]:

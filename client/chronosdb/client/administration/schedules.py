@@ -14,15 +14,7 @@ from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.event import (
-    Data,
-    Duration,
-    Key,
-    Meta,
-    MetaValue,
-    Time,
-    check_key,
-)
+from chronosdb.wire.event import Data, Duration, Key, Meta, MetaValue, Time, check_key
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import (
     MAX_CRON_CHARS,
@@ -167,9 +159,8 @@ class Schedules:
         older = replace(spec, timetable=_without_auto(spec.timetable))
         reply = await self._cluster.call_compatible(
             _AUTO_LEVEL,
-            lambda request: m.PutSchedule(request, name, spec, bool(paused), paused is False),
-            lambda request: m.PutSchedule(request, name, older, bool(paused)),
-            m.ScheduleReply,
+            m.PutSchedule(0, name, spec, bool(paused), paused is False),
+            m.PutSchedule(0, name, older, bool(paused)),
         )
         return _schedule(reply.schedule)
 
@@ -180,13 +171,13 @@ class Schedules:
             NotFound: no such schedule.
         """
         checked = _check_schedule(name)
-        return await self._schedule(lambda request: m.GetSchedule(request, checked))
+        return await self._schedule(m.GetSchedule(0, checked))
 
     async def list(self) -> AsyncIterator[Schedule]:
         """Iterate over all schedules in name order."""
         after, more = "", True
         while more:
-            page = await self._cluster.call(_list(after), m.SchedulesPage)
+            page = await self._cluster.call(m.ListSchedules(0, after))
             for schedule in page.schedules:
                 yield _schedule(schedule)
                 after = schedule.name
@@ -199,7 +190,7 @@ class Schedules:
             NotFound: no such schedule.
         """
         checked = _check_schedule(name)
-        return await self._schedule(lambda request: m.PauseSchedule(request, checked, paused=True))
+        return await self._schedule(m.PauseSchedule(0, checked, paused=True))
 
     async def resume(self, name: str) -> Schedule:
         """Resume a paused schedule. Occurrences missed while paused are skipped.
@@ -208,7 +199,7 @@ class Schedules:
             NotFound: no such schedule.
         """
         checked = _check_schedule(name)
-        return await self._schedule(lambda request: m.PauseSchedule(request, checked, paused=False))
+        return await self._schedule(m.PauseSchedule(0, checked, paused=False))
 
     async def delete(self, name: str) -> None:
         """Delete a schedule. Once this returns, none of its events fire.
@@ -217,7 +208,7 @@ class Schedules:
             NotFound: no such schedule.
         """
         checked = _check_schedule(name)
-        await self._cluster.delete(lambda request: m.DeleteSchedule(request, checked))
+        await self._cluster.delete(m.DeleteSchedule(0, checked))
 
     async def preview(
         self,
@@ -264,17 +255,16 @@ class Schedules:
         older = what if isinstance(what, str) else _without_auto(what)
         reply = await self._cluster.call_compatible(
             _AUTO_LEVEL,
-            lambda request: m.PreviewSchedule(request, what, after_ms, wanted),
-            lambda request: m.PreviewSchedule(request, older, after_ms, wanted),
-            m.Preview,
+            m.PreviewSchedule(0, what, after_ms, wanted),
+            m.PreviewSchedule(0, older, after_ms, wanted),
         )
         return reply.occurrences
 
     def _time(self, what: str, time: Time | None) -> int | None:
         return None if time is None else time_ms(what, time, self._now_ms)
 
-    async def _schedule(self, make_request: Callable[[int], m.Message]) -> Schedule:
-        return _schedule((await self._cluster.call(make_request, m.ScheduleReply)).schedule)
+    async def _schedule(self, request: m.Request[m.ScheduleReply]) -> Schedule:
+        return _schedule((await self._cluster.call(request)).schedule)
 
 
 def _timetable(
@@ -326,10 +316,6 @@ def _check_schedule(name: str) -> str:
             f" {len(name)}"
         )
     return name
-
-
-def _list(after: str) -> Callable[[int], m.Message]:
-    return lambda request: m.ListSchedules(request, after)
 
 
 def _schedule(found: m.Schedule) -> Schedule:

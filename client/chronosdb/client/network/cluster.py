@@ -8,7 +8,7 @@ requests, with no leader tracking.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, TypeAlias, TypeVar
@@ -34,12 +34,15 @@ from chronosdb.wire.errors import (
     Timeout,
 )
 
-R = TypeVar("R")
+R = TypeVar("R", bound=m.Message)
+T = TypeVar("T")
 
 #: The refresh interval while a partition has no leader. Elections take about a second.
 LEADER_POLL_S: Final = 0.25
 #: Check for a leader change if a response takes longer than this.
 SLOW_RESPONSE_S: Final = 1.0
+#: The requests that `call_each` has in flight.
+IN_FLIGHT: Final = 64
 
 #: A request in flight: its connection and response future.
 SentRequest: TypeAlias = tuple[Connection, ResponseFuture]
@@ -68,65 +71,49 @@ class Cluster:
 
     # ---- requests ----------------------------------------------------------------------------
 
-    async def call(
-        self, make_request: RequestFactory, expected: type[R], partition: Partition | None = None
-    ) -> R:
-        """Send a request to the leader of `partition`, or to any node, with retries.
+    async def call(self, request: m.Request[R], partition: Partition | None = None) -> R:
+        """Send a request with retries, and return its response.
+
+        A `PartitionRequest` goes to its partition's leader. Another request goes to the leader of
+        `partition` if that is given, or else to any node that supports its feature level.
 
         Raises:
+            Conflict: the leader, or every reachable node, runs a version that lacks the request.
             ChronosError: see `Retry.run`.
         """
+        if isinstance(request, m.PartitionRequest):
+            partition = Partition(request.topic, request.partition)
         if partition is not None:
-            return await self.finish(partition, make_request, None, expected)
+            response: type[R] = request.response
+            return await self.finish(partition, request.numbered, None, response)
+        return await self._on_any_node(request, lambda connection: connection.call(request))
+
+    async def call_each(self, requests: Sequence[m.PartitionRequest[R]]) -> list[R]:
+        """Pipeline small requests of one kind to their leaders; see `call_all`."""
+        if not requests:
+            return []
+        addressed = ((Partition(one.topic, one.partition), one.numbered, 1) for one in requests)
+        return await self.call_all(addressed, requests[0].response, IN_FLIGHT)
+
+    async def call_compatible(self, level: int, request: m.Request[R], older: m.Request[R]) -> R:
+        """Send a request to any node, or `older` if that node lacks feature level `level`."""
         return await self._on_any_node(
-            lambda connection: connection.send_request(make_request).wait(expected)
+            older, lambda to: to.call(request if to.welcome.feature_level >= level else older)
         )
 
-    async def call_upgraded(self, level: int, make_request: RequestFactory, expected: type[R]) -> R:
-        """Send a request to any node that runs a ChronosDB version new enough to handle it.
-
-        `level` is the lowest feature level (data format version) that the node must support.
-
-        Raises:
-            Conflict: every reachable node is older.
-        """
-
-        async def once(connection: Connection) -> R:
-            if connection.welcome.feature_level < level:
-                connection = await self._find_upgraded(level, connection)
-            return await connection.send_request(make_request).wait(expected)
-
-        return await self._on_any_node(once)
-
-    async def call_compatible(
-        self, level: int, make_request: RequestFactory, fallback: RequestFactory, expected: type[R]
-    ) -> R:
-        """Send a request to any node, or `fallback` if that node lacks feature level `level`."""
-
-        async def once(connection: Connection) -> R:
-            supported = connection.welcome.feature_level >= level
-            return await connection.send_request(make_request if supported else fallback).wait(
-                expected
-            )
-
-        return await self._on_any_node(once)
-
-    async def _find_upgraded(self, level: int, older: Connection) -> Connection:
+    async def _find_upgraded(self, request: m.Message, older: Connection) -> Connection:
         if self.clustered:
-            reply = await older.send_request(lambda r: m.DescribeCluster(r, None)).wait(
-                m.ClusterReply
-            )
-            for node in reply.cluster.nodes:
+            for node in (await older.call(m.DescribeCluster(0, None))).cluster.nodes:
                 with suppress(ChronosError), anyio.move_on_after(CONNECT_TIMEOUT_S):
                     connection = await self.node(node.address)
-                    if connection.welcome.feature_level >= level:
+                    if connection.welcome.feature_level >= request.level:
                         return connection
         raise Conflict(
-            f"this request needs feature level {level}, and no reachable node supports it:"
-            " upgrade ChronosDB on the nodes"
+            f"{request.feature} needs feature level {request.level}, and no reachable node supports"
+            " it: upgrade ChronosDB on the nodes"
         )
 
-    async def delete(self, make_request: RequestFactory) -> None:
+    async def delete(self, request: m.Request[m.Done]) -> None:
         """Send a request that deletes an object, such as a topic, to any node, with retries.
 
         NotFound on a retry counts as success if an earlier attempt may have deleted the object.
@@ -140,7 +127,7 @@ class Cluster:
         async def once(connection: Connection) -> None:
             nonlocal maybe_deleted
             try:
-                await connection.send_request(make_request).wait(m.Done)
+                await connection.call(request)
             except NotFound:
                 if not maybe_deleted:
                     raise
@@ -148,18 +135,22 @@ class Cluster:
                 maybe_deleted = maybe_deleted or not isinstance(error, Overloaded)
                 raise
 
-        await self._on_any_node(once)
+        await self._on_any_node(request, once)
 
-    async def _on_any_node(self, once: Callable[[Connection], Awaitable[R]]) -> R:
-        """Send a request to any node, with retries.
+    async def _on_any_node(
+        self, request: m.Message, once: Callable[[Connection], Awaitable[T]]
+    ) -> T:
+        """Call `once` with a connection to any node that supports `request`, with retries.
 
         If the retries run out, later requests avoid the node that was tried last.
         """
         tried: Connection | None = None
 
-        async def attempt() -> R:
+        async def attempt() -> T:
             nonlocal tried
             tried = await self._nodes.any()
+            if tried.welcome.feature_level < request.level:
+                return await once(await self._find_upgraded(request, tried))
             return await once(tried)
 
         try:

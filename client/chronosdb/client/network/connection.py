@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import anyio
 from anyio.abc import ByteStream
@@ -30,6 +30,8 @@ from chronosdb.wire.errors import (
     ProtocolError,
 )
 from chronosdb.wire.frames import LENGTH_BYTES
+
+R = TypeVar("R", bound=m.Message)
 
 READ_BYTES: Final = 256 * 1024
 WRITE_BYTES: Final = 256 * 1024
@@ -126,6 +128,11 @@ class Connection:
                 raise
         return reply
 
+    async def call(self, request: m.Request[R]) -> R:
+        """Send a request once, and return its response; see `ResponseFuture.wait`."""
+        response: type[R] = request.response
+        return await self.send_request(request.numbered).wait(response)
+
     def send_deferred(self, make_request: RequestFactory) -> ResponseFuture:
         """Queue a request that is built only when it is sent, and return its response future."""
         reply, accepted = self._register()
@@ -187,10 +194,10 @@ class Connection:
         return reply, False
 
     def _encode(self, message: m.Message) -> bytes:
-        if not self.welcome.feature_level and (feature := m.NEEDS_LEVEL_1.get(type(message))):
+        if message.level > self.welcome.feature_level:
             raise Conflict(
-                f"{feature} needs feature level 1, which this node does not support: upgrade"
-                " ChronosDB on the nodes"
+                f"{message.feature} needs feature level {message.level}, which this node does not"
+                " support: upgrade ChronosDB on the nodes"
             )
         data = self._session.send(message)
         if len(data) - LENGTH_BYTES > self.welcome.max_frame_bytes:
@@ -325,7 +332,7 @@ class Connection:
                     f"the connection timed out: no data from the node for {self._dead_s:.0f} s"
                 )
 
-    def _dispatch(self, message: m.ClientMessage | m.ServerMessage) -> None:
+    def _dispatch(self, message: m.Message) -> None:
         match message:
             case m.Deliver() | m.Reclaim():
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.

@@ -10,7 +10,7 @@ from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import TARGETED
-from chronosdb.wire.messages.replay import STATES, ReplayBy
+from chronosdb.wire.messages.replay import REPLAYED_STATES, ReplayBy
 
 
 class ReplayChunk:
@@ -40,7 +40,7 @@ class ReplayChunk:
         self.published = checked_column("published", message.published, count)
         self.positions = checked_column("positions", message.positions, known)
         self.fired = checked_column("fired", message.fired, known)
-        default = bytes([STATES.index("fired" if by == "fired" else "unknown")])
+        default = bytes([REPLAYED_STATES.index("fired" if by == "fired" else "unknown")])
         self.states = checked_column(
             "states", memoryview(message.states or default * count), count, "B"
         )
@@ -78,7 +78,7 @@ class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
         It is "unknown" if the node runs an older release, or retention has just deleted the event.
         """
         code = self._chunk.states[self._index]
-        return STATES[code] if code < len(STATES) else "unknown"
+        return REPLAYED_STATES[code] if code < len(REPLAYED_STATES) else "unknown"
 
     @property
     def latest_schedule_ts(self) -> int:

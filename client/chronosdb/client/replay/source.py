@@ -148,11 +148,11 @@ class Source:
         self._ended = False
         self._follows = True
 
-    def locate_request(self, request: int) -> m.LocateReplay:
+    def locate_request(self) -> m.LocateReplay:
         """Build the request that asks the leader for this stream's bounds and followers."""
         options = self._options
         return m.LocateReplay(
-            request, options.topic, self.partition, options.by, options.start, self.place
+            0, options.topic, self.partition, options.by, options.start, self.place
         )
 
     async def open_on_follower(self, cluster: Cluster, located: m.ReplayLocated) -> None:
@@ -323,9 +323,8 @@ async def _open_on_followers(cluster: Cluster, sources: Sequence[Source]) -> Non
     wanted = [s for s in sources if s.prefers_follower and s.closed and not s.has_head]
     if not wanted:
         return
-    requests = [(source.where, source.locate_request, 1) for source in wanted]
     try:
-        located = await cluster.call_all(requests, m.ReplayLocated, MAX_REPLAYS)
+        located = await cluster.call_each([source.locate_request() for source in wanted])
     except Conflict:  # A leader runs an older release, and serves the replay itself.
         return
     async with anyio.create_task_group() as tasks:

@@ -7,7 +7,8 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta, Struct
 
 from chronosdb.wire.limits import MAX_ACCOUNT_NAME_CHARS, MAX_ADDRESS_CHARS, NAME_PATTERN
-from chronosdb.wire.messages.base import Answer, Count, Message, Reason, RequestId
+from chronosdb.wire.messages.base import Answer, Count, Reason, Request
+from chronosdb.wire.messages.connection import Done
 
 AccountName: TypeAlias = Annotated[
     str, Meta(pattern=NAME_PATTERN, max_length=MAX_ACCOUNT_NAME_CHARS)
@@ -68,10 +69,17 @@ class Access(Struct, frozen=True, array_like=True):
         return self.allowed
 
 
-class CreateUser(Message, frozen=True, array_like=True, tag=160):
+class UserReply(Answer, frozen=True, array_like=True, tag=170):
+    """The response to `CreateUser`, `UpdateUser` and `RotateToken`."""
+
+    user: UserInfo
+
+
+class CreateUser(Request[UserReply], frozen=True, array_like=True, tag=160):
     """Create a user with a token, a client certificate name, or both."""
 
-    request: RequestId
+    level = 1
+
     name: AccountName
     grants: list[str]
     token_hash: TokenHash | None
@@ -81,10 +89,11 @@ class CreateUser(Message, frozen=True, array_like=True, tag=160):
     publish_rate: Count
 
 
-class UpdateUser(Message, frozen=True, array_like=True, tag=161):
+class UpdateUser(Request[UserReply], frozen=True, array_like=True, tag=161):
     """Add grants to a user, and change the fields that are not None."""
 
-    request: RequestId
+    level = 1
+
     name: AccountName
     grants: list[str]
     certificate: CertificateName | None
@@ -92,72 +101,32 @@ class UpdateUser(Message, frozen=True, array_like=True, tag=161):
     publish_rate: Count | None
 
 
-class RevokeGrants(Message, frozen=True, array_like=True, tag=162):
+class RevokeGrants(Request[Done], frozen=True, array_like=True, tag=162):
     """Remove grants from a user."""
 
-    request: RequestId
+    level = 1
+
     name: AccountName
     grants: list[str]
 
 
-class RotateToken(Message, frozen=True, array_like=True, tag=163):
+class RotateToken(Request[UserReply], frozen=True, array_like=True, tag=163):
     """Give a user a new token. Its other tokens expire within `grace_ms`."""
 
-    request: RequestId
+    level = 1
+
     name: AccountName
     token_hash: TokenHash
     expires_after_ms: Count | None
     grace_ms: Count
 
 
-class DeleteUser(Message, frozen=True, array_like=True, tag=164):
+class DeleteUser(Request[Done], frozen=True, array_like=True, tag=164):
     """Delete a user and close its connections."""
 
-    request: RequestId
+    level = 1
+
     name: AccountName
-
-
-class ListUsers(Message, frozen=True, array_like=True, tag=165):
-    """Request a page of the users whose names sort after `after`."""
-
-    request: RequestId
-    after: Reason
-
-
-class PutRole(Message, frozen=True, array_like=True, tag=166):
-    """Create a role, or replace its grants."""
-
-    request: RequestId
-    name: AccountName
-    grants: list[str]
-
-
-class DeleteRole(Message, frozen=True, array_like=True, tag=167):
-    """Delete a role that no user has."""
-
-    request: RequestId
-    name: AccountName
-
-
-class ListRoles(Message, frozen=True, array_like=True, tag=168):
-    """Request a page of the roles whose names sort after `after`."""
-
-    request: RequestId
-    after: Reason
-
-
-class CheckAccess(Message, frozen=True, array_like=True, tag=169):
-    """Ask whether a user (None: the caller) has the access that `grant` describes."""
-
-    request: RequestId
-    name: AccountName | None
-    grant: Reason
-
-
-class UserReply(Answer, frozen=True, array_like=True, tag=170):
-    """The response to `CreateUser`, `UpdateUser` and `RotateToken`."""
-
-    user: UserInfo
 
 
 class UsersPage(Answer, frozen=True, array_like=True, tag=171):
@@ -166,13 +135,55 @@ class UsersPage(Answer, frozen=True, array_like=True, tag=171):
     users: list[UserInfo]
 
 
+class ListUsers(Request[UsersPage], frozen=True, array_like=True, tag=165):
+    """Request a page of the users whose names sort after `after`."""
+
+    level = 1
+
+    after: Reason
+
+
+class PutRole(Request[Done], frozen=True, array_like=True, tag=166):
+    """Create a role, or replace its grants."""
+
+    level = 1
+
+    name: AccountName
+    grants: list[str]
+
+
+class DeleteRole(Request[Done], frozen=True, array_like=True, tag=167):
+    """Delete a role that no user has."""
+
+    level = 1
+
+    name: AccountName
+
+
 class RolesPage(Answer, frozen=True, array_like=True, tag=172):
     """The response to `ListRoles`. An empty page ends the listing."""
 
     roles: list[RoleInfo]
 
 
+class ListRoles(Request[RolesPage], frozen=True, array_like=True, tag=168):
+    """Request a page of the roles whose names sort after `after`."""
+
+    level = 1
+
+    after: Reason
+
+
 class AccessReply(Answer, frozen=True, array_like=True, tag=173):
     """The response to `CheckAccess`."""
 
     access: Access
+
+
+class CheckAccess(Request[AccessReply], frozen=True, array_like=True, tag=169):
+    """Ask whether a user (None: the caller) has the access that `grant` describes."""
+
+    level = 1
+
+    name: AccountName | None
+    grant: Reason

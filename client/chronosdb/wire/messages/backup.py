@@ -6,15 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
-from chronosdb.wire.messages.base import (
-    Answer,
-    Count,
-    Message,
-    Millis,
-    Name,
-    PartitionId,
-    RequestId,
-)
+from chronosdb.wire.messages.base import Answer, Count, Millis, Name, PartitionId, Request
 
 
 class LogPoint(Struct, frozen=True, array_like=True):
@@ -42,20 +34,10 @@ class LogName(Struct, frozen=True, array_like=True):
     partition: PartitionId
 
 
-class ReadMetadata(Message, frozen=True, array_like=True, tag=100):
-    """Request one page of a snapshot of the cluster's metadata.
-
-    `skip` is the byte offset of the page. `version` identifies the snapshot that earlier pages came
-    from. Pass None to take a new snapshot.
-    """
-
-    request: RequestId
-    version: Count | None
-    skip: Count
-
-
 class MetadataPage(Answer, frozen=True, array_like=True, tag=101):
     """One page of a metadata snapshot whose full size is `total` bytes."""
+
+    large = True
 
     cluster_id: str
     version: Count
@@ -63,13 +45,18 @@ class MetadataPage(Answer, frozen=True, array_like=True, tag=101):
     data: memoryview
 
 
-class DescribeLog(Message, frozen=True, array_like=True, tag=102):
-    """Request the committed range of a log from its leader."""
+class ReadMetadata(Request[MetadataPage], frozen=True, array_like=True, tag=100):
+    """Request one page of a snapshot of the cluster's metadata.
 
-    request: RequestId
-    log: LogName
-    #: Relay none of the partition's transactions for this long; 0 ends such a pause.
-    pause_ms: Annotated[int, Meta(ge=0, le=600_000)] | None = None
+    `skip` is the byte offset of the page. `version` identifies the snapshot that earlier pages came
+    from. Pass None to take a new snapshot.
+    """
+
+    level = 1
+    feature = "a backup"
+
+    version: Count | None
+    skip: Count
 
 
 class LogRange(Answer, frozen=True, array_like=True, tag=103):
@@ -85,15 +72,15 @@ class LogRange(Answer, frozen=True, array_like=True, tag=103):
     relay_digest: str = ""
 
 
-class ReadLog(Message, frozen=True, array_like=True, tag=104):
-    """Request committed records from `start`, up to `max_bytes` but at least one record."""
+class DescribeLog(Request[LogRange], frozen=True, array_like=True, tag=102):
+    """Request the committed range of a log from its leader."""
 
-    request: RequestId
+    level = 1
+    feature = "a backup"
+
     log: LogName
-    start: LogPoint
-    max_bytes: Count
-    #: Bytes already received of a record that is larger than one page.
-    skip: Count
+    #: Relay none of the partition's transactions for this long; 0 ends such a pause.
+    pause_ms: Annotated[int, Meta(ge=0, le=600_000)] | None = None
 
 
 class LogPage(Answer, frozen=True, array_like=True, tag=105):
@@ -102,5 +89,20 @@ class LogPage(Answer, frozen=True, array_like=True, tag=105):
     `total` is the size of all pages together, in bytes.
     """
 
+    large = True
+
     total: Count
     data: memoryview
+
+
+class ReadLog(Request[LogPage], frozen=True, array_like=True, tag=104):
+    """Request committed records from `start`, up to `max_bytes` but at least one record."""
+
+    level = 1
+    feature = "a backup"
+
+    log: LogName
+    start: LogPoint
+    max_bytes: Count
+    #: Bytes already received of a record that is larger than one page.
+    skip: Count

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Any, ClassVar, Generic, Literal, Self, TypeAlias, TypeVar, get_args
 
 from msgspec import Meta, Struct
+from msgspec.structs import replace
 
 from chronosdb.wire.limits import (
     MAX_CREDITS,
@@ -26,12 +27,54 @@ Credits: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_CREDITS)]
 Reason: TypeAlias = Annotated[str, Meta(max_length=MAX_REASON_CHARS)]
 Key: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=MAX_KEY_BYTES)]
 
+Sender: TypeAlias = Literal["client", "node", "both"]
+Response_co = TypeVar("Response_co", bound="Message", covariant=True)
+
 
 class Message(Struct, frozen=True, array_like=True):
-    """Base of all messages."""
+    """Base of all messages. Its class variables describe a message, and are not encoded."""
+
+    sender: ClassVar[Sender] = "node"
+    #: Whether it may exceed MAX_CONTROL_FRAME_BYTES: it has columns, or is a listing that only
+    #: clients decode.
+    large: ClassVar[bool] = False
+    #: The feature level that a node needs to decode it, and what an error calls that feature.
+    level: ClassVar[int] = 0
+    feature: ClassVar[str] = "this request"
 
 
 class Answer(Message, frozen=True, array_like=True):
     """Base of all responses. `request` is the number of the request being answered."""
 
     request: RequestId
+
+
+class Call(Message, Generic[Response_co], frozen=True, array_like=True):
+    """Base of the messages that get a response. The type argument declares its class."""
+
+    response: ClassVar[type[Any]]
+
+    def __init_subclass__(cls) -> None:
+        super().__init_subclass__()
+        for base in vars(cls).get("__orig_bases__", ()):
+            for argument in get_args(base):
+                cls.response = argument
+
+
+class Request(Call[Response_co], frozen=True, array_like=True):
+    """Base of a client's requests. Build one with number 0; the connection numbers each attempt."""
+
+    sender: ClassVar[Sender] = "client"
+
+    request: RequestId
+
+    def numbered(self, request: int) -> Self:
+        """Return a copy with the given request number."""
+        return replace(self, request=request)
+
+
+class PartitionRequest(Request[Response_co], frozen=True, array_like=True):
+    """Base of the requests that a partition's leader serves."""
+
+    topic: Name
+    partition: PartitionId

@@ -7,7 +7,8 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from chronosdb.wire.limits import MAX_ADDRESS_CHARS, MAX_REPLICATION
-from chronosdb.wire.messages.base import Answer, Count, Message, Name, PartitionId, RequestId
+from chronosdb.wire.messages.base import Answer, Count, Name, PartitionId, Request
+from chronosdb.wire.messages.connection import Done
 
 
 class NodeState(Struct, frozen=True, array_like=True):
@@ -90,74 +91,69 @@ class ClusterState(Struct, frozen=True, array_like=True):
     problems: list[Problem] | None = None
 
 
-class DescribeCluster(Message, frozen=True, array_like=True, tag=80):
-    """Request the cluster status and, if `topic` is set, that topic's partitions."""
-
-    request: RequestId
-    topic: Name | None
-
-
 class ClusterReply(Answer, frozen=True, array_like=True, tag=81):
     """The response to `DescribeCluster`."""
+
+    large = True
 
     cluster: ClusterState
     topic: list[PartitionState]
 
 
-class AddNode(Message, frozen=True, array_like=True, tag=82):
+class DescribeCluster(Request[ClusterReply], frozen=True, array_like=True, tag=80):
+    """Request the cluster status and, if `topic` is set, that topic's partitions."""
+
+    topic: Name | None
+
+
+class AddNode(Request[Done], frozen=True, array_like=True, tag=82):
     """Register a new node so that it can join the cluster."""
 
-    request: RequestId
     node: Name
     peer_address: Annotated[str, Meta(min_length=1, max_length=MAX_ADDRESS_CHARS)]
     rack: Annotated[str, Meta(max_length=MAX_ADDRESS_CHARS)]
-
-
-class DrainNode(Message, frozen=True, array_like=True, tag=83):
-    """Reassign all replicas off a node. With `undo`, let it receive replicas again."""
-
-    request: RequestId
-    node: Name
-    undo: bool
-
-
-class RemoveNode(Message, frozen=True, array_like=True, tag=84):
-    """Drain a node and remove it permanently. Repeat until all its replicas have moved.
-
-    `force` removes a dead node, losing any data that only it held.
-    """
-
-    request: RequestId
-    node: Name
-    force: bool
-
-
-class TransferLeader(Message, frozen=True, array_like=True, tag=85):
-    """Transfer a partition's leadership to node `to`, or Raft leadership if `topic` is None."""
-
-    request: RequestId
-    topic: Name | None
-    partition: PartitionId
-    to: Name
-    unclean: bool
-
-
-class Rebalance(Message, frozen=True, array_like=True, tag=86):
-    """Balance replicas and leaders across nodes and racks, or `cancel` a rebalance."""
-
-    request: RequestId
-    cancel: bool
-
-
-class SetReplication(Message, frozen=True, array_like=True, tag=87):
-    """Change the replication factor of a topic."""
-
-    request: RequestId
-    topic: Name
-    replication: Annotated[int, Meta(ge=1, le=MAX_REPLICATION)]
 
 
 class Moves(Answer, frozen=True, array_like=True, tag=88):
     """The response to a reassignment request. `left` counts the unfinished replica moves."""
 
     left: Count
+
+
+class DrainNode(Request[Moves], frozen=True, array_like=True, tag=83):
+    """Reassign all replicas off a node. With `undo`, let it receive replicas again."""
+
+    node: Name
+    undo: bool
+
+
+class RemoveNode(Request[Moves], frozen=True, array_like=True, tag=84):
+    """Drain a node and remove it permanently. Repeat until all its replicas have moved.
+
+    `force` removes a dead node, losing any data that only it held.
+    """
+
+    node: Name
+    force: bool
+
+
+class TransferLeader(Request[Done], frozen=True, array_like=True, tag=85):
+    """Transfer a partition's leadership to node `to`, or Raft leadership if `topic` is None."""
+
+    topic: Name | None
+    partition: PartitionId
+    to: Name
+    unclean: bool
+
+
+class Rebalance(Request[Moves], frozen=True, array_like=True, tag=86):
+    """Balance replicas and leaders across nodes and racks, or `cancel` a rebalance."""
+
+    cancel: bool
+
+
+class SetReplication(Request[Moves], frozen=True, array_like=True, tag=87):
+    """Change the replication factor of a topic."""
+
+    topic: Name
+    replication: Annotated[int, Meta(ge=1, le=MAX_REPLICATION)]

@@ -7,11 +7,13 @@ from typing import Annotated, Any
 from msgspec import Meta
 
 from chronosdb.wire.limits import MAX_CLIENT_NAME_CHARS, MAX_TOKEN_CHARS
-from chronosdb.wire.messages.base import Answer, Message, Millis, Reason, RequestId
+from chronosdb.wire.messages.base import Answer, Message, Millis, Reason, Request
 
 
 class Hello(Message, frozen=True, array_like=True, tag=1):
     """The client's handshake message. `token` is its credential, if the node requires one."""
+
+    sender = "client"
 
     version: Annotated[int, Meta(ge=0, lt=2**16)]
     client: Annotated[str, Meta(max_length=MAX_CLIENT_NAME_CHARS)]
@@ -39,20 +41,24 @@ class Welcome(Message, frozen=True, array_like=True, tag=2):
     feature_level: int = 0
 
 
-class Ping(Message, frozen=True, array_like=True, tag=3):
-    """A liveness probe, sent by either side."""
-
-    request: RequestId
-
-
 class Pong(Answer, frozen=True, array_like=True, tag=4):
     """The response to `Ping`, with the responder's wall clock."""
+
+    sender = "both"
 
     server_ms: Millis
 
 
+class Ping(Request[Pong], frozen=True, array_like=True, tag=3):
+    """A liveness probe, sent by either side."""
+
+    sender = "both"
+
+
 class Closing(Message, frozen=True, array_like=True, tag=5):
     """Notice that the sender is closing the connection, with a human-readable reason."""
+
+    sender = "both"
 
     reason: Reason
 

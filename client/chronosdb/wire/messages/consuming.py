@@ -17,16 +17,17 @@ from chronosdb.wire.messages.base import (
     Name,
     PartitionId,
     Reason,
-    RequestId,
+    Request,
     SubscriptionId,
 )
+from chronosdb.wire.messages.connection import Done
 
 #: Why events are released: an unhandled error ended the consumer, their handler was told to stop,
 #: or no handler had them.
 ReleaseCause: TypeAlias = Annotated[str, Meta(pattern=r"^(crashed|interrupted|unstarted)\Z")]
 
 
-class Subscribe(Message, frozen=True, array_like=True, tag=30):
+class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     """Join a group. A new group begins at `start`: "earliest", "latest", or epoch ms.
 
     `subscription` is a client-chosen number, unique per connection. `credits` limits the events in
@@ -37,7 +38,6 @@ class Subscribe(Message, frozen=True, array_like=True, tag=30):
     and `Reclaim`. Events that only wait in its buffer use no delivery attempts.
     """
 
-    request: RequestId
     subscription: SubscriptionId
     topic: Name
     group: Name
@@ -48,27 +48,17 @@ class Subscribe(Message, frozen=True, array_like=True, tag=30):
     cooperative: bool = False
 
 
-class Unsubscribe(Message, frozen=True, array_like=True, tag=31):
+class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
     """Leave a group. Unacked events are redelivered to other members immediately."""
 
-    request: RequestId
     subscription: SubscriptionId
 
 
 class Credit(Message, frozen=True, array_like=True, tag=32):
     """Allow the node to deliver `credits` more events to a subscription. There is no response."""
 
-    subscription: SubscriptionId
-    credits: Credits
+    sender = "client"
 
-
-class Recall(Message, frozen=True, array_like=True, tag=53):
-    """Ask a node to give back unused flow-control credits. Each credit allows one delivery.
-
-    The client can then grant them to another node.
-    """
-
-    request: RequestId
     subscription: SubscriptionId
     credits: Credits
 
@@ -82,6 +72,16 @@ class Recalled(Answer, frozen=True, array_like=True, tag=54):
     credits: Credits
 
 
+class Recall(Request[Recalled], frozen=True, array_like=True, tag=53):
+    """Ask a node to give back unused flow-control credits. Each credit allows one delivery.
+
+    The client can then grant them to another node.
+    """
+
+    subscription: SubscriptionId
+    credits: Credits
+
+
 class Deliver(Message, frozen=True, array_like=True, tag=33):
     """Due events of one partition, leased to a member of a consumer group.
 
@@ -91,6 +91,8 @@ class Deliver(Message, frozen=True, array_like=True, tag=33):
     `sent_ms` is the leader's wall clock. The leases expire `lease_ms` later unless extended.
     `since_ms` is when the group was created or last reset in this partition.
     """
+
+    large = True
 
     subscription: SubscriptionId
     partition: PartitionId
@@ -104,7 +106,7 @@ class Deliver(Message, frozen=True, array_like=True, tag=33):
     since_ms: Millis = 0
 
 
-class Ack(Message, frozen=True, array_like=True, tag=34):
+class Ack(Request[Done], frozen=True, array_like=True, tag=34):
     """Acknowledge delivered events.
 
     `runs` holds [start, stop) ranges of their sequence numbers, as i64 pairs.
@@ -113,17 +115,17 @@ class Ack(Message, frozen=True, array_like=True, tag=34):
     unknown. The node uses it to ignore acks of deliveries from before a group reset.
     """
 
-    request: RequestId
+    large = True
+
     subscription: SubscriptionId
     partition: PartitionId
     runs: memoryview
     since_ms: Millis = 0
 
 
-class Nack(Message, frozen=True, array_like=True, tag=35):
+class Nack(Request[Done], frozen=True, array_like=True, tag=35):
     """Request redelivery of an event after `delay_ms`, or the group's backoff if None."""
 
-    request: RequestId
     subscription: SubscriptionId
     partition: PartitionId
     position: Count
@@ -134,14 +136,15 @@ class Nack(Message, frozen=True, array_like=True, tag=35):
     final: bool = False
 
 
-class Extend(Message, frozen=True, array_like=True, tag=36):
+class Extend(Request[Done], frozen=True, array_like=True, tag=36):
     """Move the ack deadline of deliveries to `extend_ms` from now.
 
     `runs` selects the events by the sequence numbers that they were delivered with. It holds
     [start, stop) ranges as i64 pairs.
     """
 
-    request: RequestId
+    large = True
+
     subscription: SubscriptionId
     partition: PartitionId
     runs: memoryview
@@ -151,10 +154,12 @@ class Extend(Message, frozen=True, array_like=True, tag=36):
     started: bool = False
 
 
-class Release(Message, frozen=True, array_like=True, tag=120):
+class Release(Request[Done], frozen=True, array_like=True, tag=120):
     """Return deliveries to the group for immediate redelivery. `runs` is as in `Ack`."""
 
-    request: RequestId
+    large = True
+    level = 1
+
     subscription: SubscriptionId
     partition: PartitionId
     runs: memoryview
@@ -178,10 +183,20 @@ class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
         return cls(**asdict(message), suspicion=suspicion)
 
 
-class Claim(Message, frozen=True, array_like=True, tag=122):
+class Claimed(Answer, frozen=True, array_like=True, tag=123):
+    """The response to `Claim`: the ranges of events that the client may start."""
+
+    large = True
+
+    runs: memoryview
+
+
+class Claim(Request[Claimed], frozen=True, array_like=True, tag=122):
     """Announce that deliveries are about to be given to a handler. `runs` is as in `Ack`."""
 
-    request: RequestId
+    large = True
+    level = 1
+
     subscription: SubscriptionId
     partition: PartitionId
     runs: memoryview
@@ -189,14 +204,11 @@ class Claim(Message, frozen=True, array_like=True, tag=122):
     since_ms: Millis = 0
 
 
-class Claimed(Answer, frozen=True, array_like=True, tag=123):
-    """The response to `Claim`: the ranges of events that the client may start."""
-
-    runs: memoryview
-
-
 class Idle(Message, frozen=True, array_like=True, tag=124):
     """Report a free handler and an empty buffer, until the next delivery. There is no response."""
+
+    sender = "client"
+    level = 1
 
     subscription: SubscriptionId
 

@@ -10,7 +10,8 @@ from typing import Annotated, Final, TypeAlias
 from msgspec import Meta
 
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES, MAX_PAGE_ROWS, MAX_PARTITIONS_PER_TOPIC
-from chronosdb.wire.messages.base import Answer, Count, Message, Name, PartitionId, RequestId
+from chronosdb.wire.messages.base import Answer, Count, Name, PartitionId, PartitionRequest, Request
+from chronosdb.wire.messages.connection import Done
 
 #: The group whose cursor records which dead letters were redriven or purged.
 REDRIVE_GROUP: Final = "chronos.redrive"
@@ -24,19 +25,6 @@ LetterIds: TypeAlias = Annotated[
 LetterRange: TypeAlias = tuple[PartitionId, Count, Count]
 
 
-class ListDeadLetters(Message, frozen=True, array_like=True, tag=55):
-    """Request a page of one partition's dead letters, in delivery order.
-
-    The page starts at the sequence number `position`.
-    """
-
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    position: Count
-    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)]
-
-
 class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
     """A page of dead letters, possibly empty.
 
@@ -47,6 +35,8 @@ class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
     group was created or last reset in this partition, or None if it does not exist.
     """
 
+    large = True
+
     positions: memoryview
     offsets: memoryview
     published: memoryview
@@ -55,33 +45,26 @@ class DeadLettersPage(Answer, frozen=True, array_like=True, tag=56):
     since_ms: int | None = None
 
 
-class SettleDeadLetters(Message, frozen=True, array_like=True, tag=57):
+class ListDeadLetters(PartitionRequest[DeadLettersPage], frozen=True, array_like=True, tag=55):
+    """Request a page of one partition's dead letters, in delivery order.
+
+    The page starts at the sequence number `position`.
+    """
+
+    position: Count
+    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)]
+
+
+class SettleDeadLetters(PartitionRequest[Done], frozen=True, array_like=True, tag=57):
     """Mark dead letters as handled: either redriven (published again) or purged.
 
     `runs` holds [start, stop) ranges of their sequence numbers, as i64 pairs.
     """
 
-    request: RequestId
-    topic: Name
-    partition: PartitionId
+    large = True
+
     runs: memoryview
     outcome: Annotated[str, Meta(pattern=r"^(redriven|purged)\Z")]
-
-
-class RetryDeadLetters(Message, frozen=True, array_like=True, tag=130):
-    """Deliver dead letters again, each only to the group that failed and under its original id.
-
-    Any node accepts the request. `ids` (of letters or of original events) and `group` restrict the
-    selection. With a `limit`, the node examines one page and retries at most that many letters;
-    repeat the request with the response's `remaining` until that is empty.
-    """
-
-    request: RequestId
-    topic: Name
-    ids: LetterIds | None
-    group: Name | None
-    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)] | None
-    remaining: Annotated[list[LetterRange], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)] | None
 
 
 class DeadLettersRetried(Answer, frozen=True, array_like=True, tag=131):
@@ -94,3 +77,21 @@ class DeadLettersRetried(Answer, frozen=True, array_like=True, tag=131):
     retried: Count
     skipped: Count
     remaining: list[LetterRange]
+
+
+class RetryDeadLetters(Request[DeadLettersRetried], frozen=True, array_like=True, tag=130):
+    """Deliver dead letters again, each only to the group that failed and under its original id.
+
+    Any node accepts the request. `ids` (of letters or of original events) and `group` restrict the
+    selection. With a `limit`, the node examines one page and retries at most that many letters;
+    repeat the request with the response's `remaining` until that is empty.
+    """
+
+    level = 1
+    feature = "retrying dead letters"
+
+    topic: Name
+    ids: LetterIds | None
+    group: Name | None
+    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)] | None
+    remaining: Annotated[list[LetterRange], Meta(max_length=MAX_PARTITIONS_PER_TOPIC)] | None

@@ -8,16 +8,7 @@ from msgspec import Meta
 
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
-from chronosdb.wire.messages.base import (
-    Answer,
-    ChosenOf,
-    Count,
-    Message,
-    Millis,
-    Name,
-    PartitionId,
-    RequestId,
-)
+from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Millis, PartitionRequest
 
 #: The replicas that must store a write: 0 the leader, 1 a quorum, 2 all in-sync replicas.
 Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
@@ -25,29 +16,6 @@ Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
 RequestToken: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
 #: The states of an event, by their code in `Published.states`.
 STATES: Final = ("pending", "fired", "cancelled")
-
-
-class Publish(Message, frozen=True, array_like=True, tag=20):
-    """Store a batch atomically in one partition. `acks=None` uses the topic's setting."""
-
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    batch: memoryview
-    acks: Acks | None = None
-    partitions: ChosenOf = 0
-
-
-class Replace(Message, frozen=True, array_like=True, tag=140):
-    """Store a batch, and atomically cancel the pending events that have the same ids."""
-
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    batch: memoryview
-    token: RequestToken
-    acks: Acks | None = None
-    partitions: ChosenOf = 0
 
 
 class Published(Answer, frozen=True, array_like=True, tag=21):
@@ -58,10 +26,35 @@ class Published(Answer, frozen=True, array_like=True, tag=21):
     a byte per duplicate.
     """
 
+    large = True
+
     first_offset: Count
     offsets: bytes = b""
     duplicates: bytes = b""
     states: bytes = b""
+
+
+class Publish(PartitionRequest[Published], frozen=True, array_like=True, tag=20):
+    """Store a batch atomically in one partition. `acks=None` uses the topic's setting."""
+
+    large = True
+
+    batch: memoryview
+    acks: Acks | None = None
+    partitions: ChosenOf = 0
+
+
+class Replace(PartitionRequest[Published], frozen=True, array_like=True, tag=140):
+    """Store a batch, and atomically cancel the pending events that have the same ids."""
+
+    large = True
+    level = 1
+    feature = "replacing events"
+
+    batch: memoryview
+    token: RequestToken
+    acks: Acks | None = None
+    partitions: ChosenOf = 0
 
 
 def states_of(response: Published, count: int) -> list[str | None]:
@@ -75,20 +68,19 @@ def states_of(response: Published, count: int) -> list[str | None]:
         raise ProtocolError("invalid response: a duplicate has no known state") from None
 
 
-class Get(Message, frozen=True, array_like=True, tag=22):
-    """Request an event by message id."""
-
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    message_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
-    partitions: ChosenOf = 0
-
-
 class GetReply(Answer, frozen=True, array_like=True, tag=23):
     """The requested event as a batch of one. `state` is empty if the id is unknown."""
+
+    large = True
 
     state: str
     offset: Count = 0
     published_ms: Millis = 0
     batch: memoryview = memoryview(b"")
+
+
+class Get(PartitionRequest[GetReply], frozen=True, array_like=True, tag=22):
+    """Request an event by message id."""
+
+    message_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
+    partitions: ChosenOf = 0

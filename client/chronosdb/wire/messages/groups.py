@@ -6,7 +6,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
-from chronosdb.wire.messages.base import Answer, Message, Millis, Name, RequestId
+from chronosdb.wire.messages.base import Answer, Millis, Name, Request
+from chronosdb.wire.messages.connection import Done
 
 
 class GroupSummary(Struct, frozen=True, array_like=True):
@@ -99,52 +100,31 @@ class GroupMove(Struct, frozen=True, array_like=True):
     lag: int
 
 
-class ListGroups(Message, frozen=True, array_like=True, tag=45):
-    """Request the groups of a topic."""
-
-    request: RequestId
-    topic: Name
-
-
 class GroupsReply(Answer, frozen=True, array_like=True, tag=46):
     """The groups of a topic, sorted by name."""
+
+    large = True
 
     groups: list[GroupSummary]
 
 
-class DescribeGroup(Message, frozen=True, array_like=True, tag=47):
-    """Request the details of a group."""
+class ListGroups(Request[GroupsReply], frozen=True, array_like=True, tag=45):
+    """Request the groups of a topic."""
 
-    request: RequestId
     topic: Name
-    group: Name
 
 
 class GroupReply(Answer, frozen=True, array_like=True, tag=48):
     """The response to `DescribeGroup`."""
 
+    large = True
+
     group: GroupInfo
 
 
-class ResetGroup(Message, frozen=True, array_like=True, tag=49):
-    """Reset a group to "earliest", "latest", or the first event fired at or after an epoch ms.
+class DescribeGroup(Request[GroupReply], frozen=True, array_like=True, tag=47):
+    """Request the details of a group."""
 
-    Fails with `conflict` if the group has members, unless `force` is set. `dry_run` only reports
-    the effect.
-    """
-
-    request: RequestId
-    topic: Name
-    group: Name
-    to: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
-    dry_run: bool
-    force: bool
-
-
-class DeleteGroup(Message, frozen=True, array_like=True, tag=50):
-    """Delete a group. Fails with `conflict` if it has members."""
-
-    request: RequestId
     topic: Name
     group: Name
 
@@ -152,4 +132,27 @@ class DeleteGroup(Message, frozen=True, array_like=True, tag=50):
 class GroupMoved(Answer, frozen=True, array_like=True, tag=51):
     """The effect of `ResetGroup` on each partition."""
 
+    large = True
+
     moves: list[GroupMove]
+
+
+class ResetGroup(Request[GroupMoved], frozen=True, array_like=True, tag=49):
+    """Reset a group to "earliest", "latest", or the first event fired at or after an epoch ms.
+
+    Fails with `conflict` if the group has members, unless `force` is set. `dry_run` only reports
+    the effect.
+    """
+
+    topic: Name
+    group: Name
+    to: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
+    dry_run: bool
+    force: bool
+
+
+class DeleteGroup(Request[Done], frozen=True, array_like=True, tag=50):
+    """Delete a group. Fails with `conflict` if it has members."""
+
+    topic: Name
+    group: Name

@@ -11,39 +11,11 @@ from typing import Annotated, TypeAlias
 from msgspec import Meta
 
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES, MAX_PAGE_ROWS
-from chronosdb.wire.messages.base import (
-    Answer,
-    ChosenOf,
-    Count,
-    Key,
-    Message,
-    Millis,
-    Name,
-    PartitionId,
-    RequestId,
-)
+from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Key, Millis, PartitionRequest
 
 #: (schedule_ts, offset).
 Place: TypeAlias = tuple[Millis, Count]
 PageRows: TypeAlias = Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)]
-
-
-class ListPending(Message, frozen=True, array_like=True, tag=24):
-    """Request a page of one partition's pending events.
-
-    Events are added until the page has at least `page_bytes` bytes. 0 means the node's default
-    size.
-    """
-
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    start_ms: Millis
-    end_ms: Millis
-    key: Key | None
-    after: Place | None
-    limit: PageRows
-    page_bytes: Count = 0
 
 
 class PendingPage(Answer, frozen=True, array_like=True, tag=25):
@@ -52,21 +24,27 @@ class PendingPage(Answer, frozen=True, array_like=True, tag=25):
     `batch` holds the events, if any; `offsets` and `published` (epoch ms) hold one i64 per event.
     """
 
+    large = True
+
     offsets: memoryview
     published: memoryview
     batch: memoryview
     next: Place | None
 
 
-class CountPending(Message, frozen=True, array_like=True, tag=26):
-    """Count one partition's pending events in a time range."""
+class ListPending(PartitionRequest[PendingPage], frozen=True, array_like=True, tag=24):
+    """Request a page of one partition's pending events.
 
-    request: RequestId
-    topic: Name
-    partition: PartitionId
+    Events are added until the page has at least `page_bytes` bytes. 0 means the node's default
+    size.
+    """
+
     start_ms: Millis
     end_ms: Millis
     key: Key | None
+    after: Place | None
+    limit: PageRows
+    page_bytes: Count = 0
 
 
 class Counted(Answer, frozen=True, array_like=True, tag=27):
@@ -75,15 +53,12 @@ class Counted(Answer, frozen=True, array_like=True, tag=27):
     count: Count
 
 
-class Change(Message, frozen=True, array_like=True, tag=28):
-    """Reschedule an event to `due_ms` (NOW for immediately), or cancel it if None."""
+class CountPending(PartitionRequest[Counted], frozen=True, array_like=True, tag=26):
+    """Count one partition's pending events in a time range."""
 
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    message_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
-    due_ms: Millis | None
-    partitions: ChosenOf = 0
+    start_ms: Millis
+    end_ms: Millis
+    key: Key | None
 
 
 class Changed(Answer, frozen=True, array_like=True, tag=29):
@@ -95,18 +70,12 @@ class Changed(Answer, frozen=True, array_like=True, tag=29):
     outcome: str
 
 
-class CancelWhere(Message, frozen=True, array_like=True, tag=37):
-    """Cancel up to `limit` pending events in a time range. With `dry_run`, only count them."""
+class Change(PartitionRequest[Changed], frozen=True, array_like=True, tag=28):
+    """Reschedule an event to `due_ms` (NOW for immediately), or cancel it if None."""
 
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    start_ms: Millis
-    end_ms: Millis
-    key: Key | None
-    after: Place | None
-    limit: PageRows
-    dry_run: bool
+    message_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
+    due_ms: Millis | None
+    partitions: ChosenOf = 0
 
 
 class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):
@@ -114,3 +83,14 @@ class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):
 
     count: Count
     next: Place | None
+
+
+class CancelWhere(PartitionRequest[CancelledWhere], frozen=True, array_like=True, tag=37):
+    """Cancel up to `limit` pending events in a time range. With `dry_run`, only count them."""
+
+    start_ms: Millis
+    end_ms: Millis
+    key: Key | None
+    after: Place | None
+    limit: PageRows
+    dry_run: bool

@@ -26,7 +26,8 @@ from chronosdb.wire.messages.base import (
     Millis,
     Name,
     PartitionId,
-    RequestId,
+    PartitionRequest,
+    Request,
 )
 
 StreamId: TypeAlias = Annotated[int, Meta(ge=0, lt=2**32)]
@@ -37,7 +38,7 @@ ReplayBy: TypeAlias = Literal["offset", "published", "fired", "scheduled"]
 #: The `ReplayPlace.until` of a stream that follows new commits.
 NO_CUT: Final = -1
 #: The meaning of each value in `Replayed.states`.
-STATES: Final = ("unknown", "pending", "fired", "cancelled")
+REPLAYED_STATES: Final = ("unknown", "pending", "fired", "cancelled")
 
 
 class ReplayPlace(Struct, frozen=True, array_like=True):
@@ -61,7 +62,16 @@ class ReplayPlace(Struct, frozen=True, array_like=True):
     topic: Millis = 0
 
 
-class Replay(Message, frozen=True, array_like=True, tag=40):
+class ReplayOpened(Answer, frozen=True, array_like=True, tag=41):
+    """Confirmation that a replay stream is open.
+
+    `place` says where the stream starts. A client can resume from there after a disconnect.
+    """
+
+    place: ReplayPlace
+
+
+class Replay(Request[ReplayOpened], frozen=True, array_like=True, tag=40):
     """Open a stream of the stored events in [start, end). None leaves a bound open.
 
     The bounds are epoch ms, or offsets when the stream is sorted by offset. `credit` is the number
@@ -71,7 +81,6 @@ class Replay(Message, frozen=True, array_like=True, tag=40):
     the earlier stream had a fixed end, the new one ends there too.
     """
 
-    request: RequestId
     stream: StreamId
     topic: Name
     partition: PartitionId
@@ -84,15 +93,6 @@ class Replay(Message, frozen=True, array_like=True, tag=40):
     credit: ReplayBytes
 
 
-class ReplayOpened(Answer, frozen=True, array_like=True, tag=41):
-    """Confirmation that a replay stream is open.
-
-    `place` says where the stream starts. A client can resume from there after a disconnect.
-    """
-
-    place: ReplayPlace
-
-
 class Replayed(Message, frozen=True, array_like=True, tag=42):
     """A batch of replayed events. Its size in bytes counts against the flow-control credit.
 
@@ -101,8 +101,10 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
 
     `batch` has a rescheduled event's new due time only in a replay by "scheduled" or "fired". In
     the other orders, `due` holds each event's latest due time (i64), or is empty if none differs.
-    `states` holds one index into `STATES` per event. Older nodes send neither column.
+    `states` holds one index into `REPLAYED_STATES` per event. Older nodes send neither column.
     """
+
+    large = True
 
     stream: StreamId
     offsets: memoryview
@@ -117,12 +119,16 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
 class ReplayCredit(Message, frozen=True, array_like=True, tag=43):
     """Allow the node to send `credit` more bytes on a replay stream. There is no response."""
 
+    sender = "client"
+
     stream: StreamId
     credit: ReplayBytes
 
 
 class ReplayEnd(Message, frozen=True, array_like=True, tag=44):
     """The end of a replay stream, sent by either side. A non-empty `code` reports an error."""
+
+    sender = "both"
 
     stream: StreamId
     code: str = ""
@@ -139,20 +145,6 @@ class CommittedRange(Struct, frozen=True, array_like=True):
     epoch: Count
 
 
-class LocateReplay(Message, frozen=True, array_like=True, tag=192):
-    """Ask a partition's leader where a replay starts and ends, and which followers can serve it.
-
-    The fields have the same meaning as in `Replay`. No stream is opened.
-    """
-
-    request: RequestId
-    topic: Name
-    partition: PartitionId
-    by: ReplayBy
-    start: Millis | None
-    place: ReplayPlace | None
-
-
 class ReplayLocated(Answer, frozen=True, array_like=True, tag=193):
     """The bounds of a replay, and the client addresses of the in-sync followers, shuffled."""
 
@@ -161,11 +153,28 @@ class ReplayLocated(Answer, frozen=True, array_like=True, tag=193):
     followers: list[str]
 
 
+class LocateReplay(PartitionRequest[ReplayLocated], frozen=True, array_like=True, tag=192):
+    """Ask a partition's leader where a replay starts and ends, and which followers can serve it.
+
+    The fields have the same meaning as in `Replay`. No stream is opened.
+    """
+
+    level = 1
+    feature = "replay from followers"
+
+    by: ReplayBy
+    start: Millis | None
+    place: ReplayPlace | None
+
+
 class FollowerReplay(Replay, frozen=True, array_like=True, tag=194):
     """Open a replay stream on a follower, with `place` and `committed` from `ReplayLocated`.
 
     The follower sends nothing until it has applied the leader's committed records. `follow` must be
     false. After any error, resume on another replica: only the leader's errors are final.
     """
+
+    level = 1
+    feature = "replay from followers"
 
     committed: CommittedRange

@@ -18,7 +18,8 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_PAYLOAD_BYTES,
     NAME_PATTERN,
 )
-from chronosdb.wire.messages.base import Answer, Count, Key, Message, Millis, Name, RequestId
+from chronosdb.wire.messages.base import Answer, Count, Key, Millis, Name, Request
+from chronosdb.wire.messages.connection import Done
 
 ScheduleName: TypeAlias = Annotated[
     str, Meta(pattern=NAME_PATTERN, max_length=MAX_SCHEDULE_NAME_CHARS)
@@ -74,17 +75,6 @@ class Schedule(Struct, frozen=True, array_like=True):
     next_ms: Millis | None
 
 
-class PutSchedule(Message, frozen=True, array_like=True, tag=60):
-    """Create a schedule, or replace one that differs."""
-
-    request: RequestId
-    name: ScheduleName
-    spec: ScheduleSpec
-    paused: bool
-    #: Whether a changed definition resumes a paused schedule.
-    resume: bool = False
-
-
 class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):
     """A schedule, and whether the request `created` it."""
 
@@ -92,53 +82,60 @@ class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):
     created: bool = False
 
 
-class GetSchedule(Message, frozen=True, array_like=True, tag=62):
+class PutSchedule(Request[ScheduleReply], frozen=True, array_like=True, tag=60):
+    """Create a schedule, or replace one that differs."""
+
+    name: ScheduleName
+    spec: ScheduleSpec
+    paused: bool
+    #: Whether a changed definition resumes a paused schedule.
+    resume: bool = False
+
+
+class GetSchedule(Request[ScheduleReply], frozen=True, array_like=True, tag=62):
     """Request a schedule by name."""
 
-    request: RequestId
     name: ScheduleName
-
-
-class ListSchedules(Message, frozen=True, array_like=True, tag=63):
-    """Request a page of the schedules whose names sort after `after`."""
-
-    request: RequestId
-    after: Annotated[str, Meta(max_length=MAX_SCHEDULE_NAME_CHARS)]
 
 
 class SchedulesPage(Answer, frozen=True, array_like=True, tag=64):
     """A page of schedules sorted by name. `more` is true if another page follows."""
 
+    large = True
+
     schedules: list[Schedule]
     more: bool
 
 
-class PauseSchedule(Message, frozen=True, array_like=True, tag=65):
+class ListSchedules(Request[SchedulesPage], frozen=True, array_like=True, tag=63):
+    """Request a page of the schedules whose names sort after `after`."""
+
+    after: Annotated[str, Meta(max_length=MAX_SCHEDULE_NAME_CHARS)]
+
+
+class PauseSchedule(Request[ScheduleReply], frozen=True, array_like=True, tag=65):
     """Pause or resume a schedule."""
 
-    request: RequestId
     name: ScheduleName
     paused: bool
 
 
-class DeleteSchedule(Message, frozen=True, array_like=True, tag=66):
-    """Delete a schedule and cancel its pending events. The response is `Done`."""
+class DeleteSchedule(Request[Done], frozen=True, array_like=True, tag=66):
+    """Delete a schedule and cancel its pending events."""
 
-    request: RequestId
     name: ScheduleName
-
-
-class PreviewSchedule(Message, frozen=True, array_like=True, tag=67):
-    """Request the next occurrences of a stored schedule, or of an unsaved recurrence rule."""
-
-    request: RequestId
-    what: ScheduleName | Timetable
-    #: None means now.
-    after_ms: Millis | None
-    count: Annotated[int, Meta(ge=1, le=MAX_PREVIEW)]
 
 
 class Preview(Answer, frozen=True, array_like=True, tag=68):
     """A schedule's next occurrences in order; fewer than requested if the schedule ends."""
 
     occurrences: list[Millis]
+
+
+class PreviewSchedule(Request[Preview], frozen=True, array_like=True, tag=67):
+    """Request the next occurrences of a stored schedule, or of an unsaved recurrence rule."""
+
+    what: ScheduleName | Timetable
+    #: None means now.
+    after_ms: Millis | None
+    count: Annotated[int, Meta(ge=1, le=MAX_PREVIEW)]

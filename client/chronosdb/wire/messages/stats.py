@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from chronosdb.wire.messages.base import Answer, Message, RequestId
+from chronosdb.wire.messages.base import Answer, Request
 
 
 class TopicStats(Struct, frozen=True, array_like=True):
@@ -53,13 +53,13 @@ class NodeStats(Struct, frozen=True, array_like=True):
     topics: list[TopicStats]
 
 
-class Stats(Message, frozen=True, array_like=True, tag=70):
-    """Request the node's statistics."""
-
-    request: RequestId
-
-
 class StatsReply(Answer, frozen=True, array_like=True, tag=71):
     """The response to `Stats`."""
 
+    large = True
+
     node: NodeStats
+
+
+class Stats(Request[StatsReply], frozen=True, array_like=True, tag=70):
+    """Request the node's statistics."""

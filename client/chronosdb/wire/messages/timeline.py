@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from chronosdb.wire.messages.base import Answer, Message, Name, RequestId
+from chronosdb.wire.messages.base import Answer, Name, Request
 
 
 class TimeAxis(Struct, frozen=True, array_like=True):
@@ -61,14 +61,18 @@ class Timeline(Struct, frozen=True, array_like=True):
     activity: list[Activity]
 
 
-class ReadTimeline(Message, frozen=True, array_like=True, tag=190):
-    """Request the timeline of one topic, or of all. Any node accepts the request."""
-
-    request: RequestId
-    topic: Name | None
-
-
 class TimelineReply(Answer, frozen=True, array_like=True, tag=191):
     """The response to `ReadTimeline`."""
 
+    large = True
+
     timeline: Timeline
+
+
+class ReadTimeline(Request[TimelineReply], frozen=True, array_like=True, tag=190):
+    """Request the timeline of one topic, or of all. Any node accepts the request."""
+
+    level = 1
+    feature = "the timeline"
+
+    topic: Name | None

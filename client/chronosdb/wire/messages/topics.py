@@ -7,7 +7,8 @@ from typing import Annotated
 from msgspec import Meta, Struct, field
 
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
-from chronosdb.wire.messages.base import Answer, Count, Message, Name, RequestId
+from chronosdb.wire.messages.base import Answer, Count, Message, Name, Request
+from chronosdb.wire.messages.connection import Done
 
 
 class TopicInfo(Struct, frozen=True, array_like=True):
@@ -24,37 +25,6 @@ class TopicInfo(Struct, frozen=True, array_like=True):
     created_ms: int
 
 
-class CreateTopic(Message, frozen=True, array_like=True, tag=10):
-    """Create a topic, or confirm that it exists with these partitions and settings."""
-
-    request: RequestId
-    name: Name
-    partitions: Annotated[int, Meta(ge=1, le=MAX_PARTITIONS_PER_TOPIC)]
-    settings: dict[str, int]
-
-
-class UpdateTopic(Message, frozen=True, array_like=True, tag=16):
-    """Change some settings of a topic. Those in `reset` return to the node's default."""
-
-    request: RequestId
-    name: Name
-    settings: dict[str, int]
-    reset: list[str]
-
-
-class DescribeTopic(Message, frozen=True, array_like=True, tag=11):
-    """Request a topic's settings and leaders."""
-
-    request: RequestId
-    name: Name
-
-
-class ListTopics(Message, frozen=True, array_like=True, tag=12):
-    """Request all topics."""
-
-    request: RequestId
-
-
 class TopicReply(Answer, frozen=True, array_like=True, tag=13):
     """A response that describes a topic. `created` is true if the request created the topic.
 
@@ -62,10 +32,49 @@ class TopicReply(Answer, frozen=True, array_like=True, tag=13):
     `version` is newer, even if they come from different nodes.
     """
 
+    large = True
+
     topic: TopicInfo
     created: bool = False
     nodes: list[str] = field(default_factory=list)
     version: Count = 0
+
+
+class CreateTopic(Request[TopicReply], frozen=True, array_like=True, tag=10):
+    """Create a topic, or confirm that it exists with these partitions and settings."""
+
+    name: Name
+    partitions: Annotated[int, Meta(ge=1, le=MAX_PARTITIONS_PER_TOPIC)]
+    settings: dict[str, int]
+
+
+class UpdateTopic(Request[TopicReply], frozen=True, array_like=True, tag=16):
+    """Change some settings of a topic. Those in `reset` return to the node's default."""
+
+    level = 1
+    feature = "updating a topic"
+
+    name: Name
+    settings: dict[str, int]
+    reset: list[str]
+
+
+class DescribeTopic(Request[TopicReply], frozen=True, array_like=True, tag=11):
+    """Request a topic's settings and leaders."""
+
+    name: Name
+
+
+class TopicsReply(Answer, frozen=True, array_like=True, tag=14):
+    """All topics, sorted by name."""
+
+    large = True
+
+    topics: list[TopicInfo]
+
+
+class ListTopics(Request[TopicsReply], frozen=True, array_like=True, tag=12):
+    """Request all topics."""
 
 
 class LeadersChanged(Message, frozen=True, array_like=True, tag=15):
@@ -74,17 +83,10 @@ class LeadersChanged(Message, frozen=True, array_like=True, tag=15):
     topic: Name
 
 
-class TopicsReply(Answer, frozen=True, array_like=True, tag=14):
-    """All topics, sorted by name."""
-
-    topics: list[TopicInfo]
-
-
-class DeleteTopic(Message, frozen=True, array_like=True, tag=52):
+class DeleteTopic(Request[Done], frozen=True, array_like=True, tag=52):
     """Delete a topic with its groups, schedules and events.
 
     Fails with `conflict` if it has consumers.
     """
 
-    request: RequestId
     name: Name

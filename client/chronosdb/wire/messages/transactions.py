@@ -11,15 +11,7 @@ from chronosdb.wire.limits import (
     MAX_TRANSACTION_EFFECTS,
     MAX_TRANSACTION_TOPICS,
 )
-from chronosdb.wire.messages.base import (
-    Answer,
-    Message,
-    Millis,
-    Name,
-    PartitionId,
-    RequestId,
-    SubscriptionId,
-)
+from chronosdb.wire.messages.base import Answer, Millis, Name, PartitionId, Request, SubscriptionId
 from chronosdb.wire.messages.events import RequestToken
 
 
@@ -34,7 +26,14 @@ class TopicEffects(Struct, frozen=True, array_like=True):
 AllEffects: TypeAlias = Annotated[list[TopicEffects], Meta(max_length=MAX_TRANSACTION_TOPICS)]
 
 
-class Commit(Message, frozen=True, array_like=True, tag=141):
+class Committed(Answer, frozen=True, array_like=True, tag=143):
+    """Confirmation that a transaction is durable. A `duplicate` was committed by an earlier request."""
+
+    committed_ms: Millis
+    duplicate: bool
+
+
+class Commit(Request[Committed], frozen=True, array_like=True, tag=141):
     """Acknowledge deliveries of one partition and commit effects, if the leases are still held.
 
     `leases` holds (start, stop, attempt) triples of i64: ranges of positions, in ascending order.
@@ -43,7 +42,10 @@ class Commit(Message, frozen=True, array_like=True, tag=141):
     request then only learns whether an earlier one with the same `token` was committed.
     """
 
-    request: RequestId
+    large = True
+    level = 1
+    feature = "a transaction"
+
     topic: Name
     group: Name
     partition: PartitionId
@@ -54,16 +56,12 @@ class Commit(Message, frozen=True, array_like=True, tag=141):
     effects: AllEffects
 
 
-class Transact(Message, frozen=True, array_like=True, tag=142):
+class Transact(Request[Committed], frozen=True, array_like=True, tag=142):
     """Commit effects without an input event, unless `transaction_id` has been committed before."""
 
-    request: RequestId
+    large = True
+    level = 1
+    feature = "a transaction"
+
     transaction_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
     effects: AllEffects
-
-
-class Committed(Answer, frozen=True, array_like=True, tag=143):
-    """Confirmation that a transaction is durable. A `duplicate` was committed by an earlier request."""
-
-    committed_ms: Millis
-    duplicate: bool

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from chronosdb.wire.messages.base import Answer, Count, Message, RequestId
+from chronosdb.wire.messages.base import Answer, Count, Request
 
 
 class NodeLevel(Struct, frozen=True, array_like=True):
@@ -29,19 +29,19 @@ class UpgradeStatus(Struct, frozen=True, array_like=True):
     finalize_after_ms: Count
 
 
-class DescribeUpgrade(Message, frozen=True, array_like=True, tag=110):
-    """Ask for the upgrade status."""
-
-    request: RequestId
-
-
-class FinalizeUpgrade(Message, frozen=True, array_like=True, tag=111):
-    """Raise the cluster's feature level. Fails while any node is not upgraded or unreachable."""
-
-    request: RequestId
-
-
 class UpgradeReply(Answer, frozen=True, array_like=True, tag=112):
     """The response to `DescribeUpgrade` and `FinalizeUpgrade`."""
 
     status: UpgradeStatus
+
+
+class DescribeUpgrade(Request[UpgradeReply], frozen=True, array_like=True, tag=110):
+    """Ask for the upgrade status."""
+
+    level = 1
+
+
+class FinalizeUpgrade(Request[UpgradeReply], frozen=True, array_like=True, tag=111):
+    """Raise the cluster's feature level. Fails while any node is not upgraded or unreachable."""
+
+    level = 1

@@ -9,9 +9,9 @@ import numpy as np
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.wire import EventBatch
-from chronosdb.wire.messages.replay import STATES
+from chronosdb.wire.messages.replay import REPLAYED_STATES
 
-_CODES: Final = {state: code for code, state in enumerate(STATES)}
+_CODES: Final = {state: code for code, state in enumerate(REPLAYED_STATES)}
 
 
 def state_column(history: History, offsets: Int64s, *, in_publish_order: bool) -> bytes:

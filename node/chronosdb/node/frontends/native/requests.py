@@ -5,12 +5,13 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, TypeAlias, cast
 
 from msgspec.structs import asdict, replace
 
 from chronosdb.node.api.access import ANONYMOUS, Credentials
 from chronosdb.node.api.base_session import Sink, Work
+from chronosdb.node.api.operation import OPERATIONS
 from chronosdb.node.api.service import Service, Session
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
@@ -21,78 +22,22 @@ from chronosdb.wire.limits import PROTOCOL_VERSION
 #: client learns of a change from `NotLeader`.
 _FOLLOWED_MAX: Final = 1_000
 
-
-class Route(NamedTuple):
-    """The session method that serves a request type, and the function that builds its response."""
-
-    operation: Callable[..., Awaitable[Any]]
-    #: Wraps a plain result. Not needed if the operation returns None or a response struct.
-    response: Callable[[int, Any], m.Answer] | None = None
-
+_Operation: TypeAlias = Callable[..., Awaitable[Any]]
 
 #: Operations that never wait. They complete before the next request is read.
-_IMMEDIATE: Final[dict[type, Route]] = {
-    m.Extend: Route(Session.extend),
-    m.Release: Route(Session.release),
-    m.Claim: Route(Session.claim, m.Claimed),
-    m.Recall: Route(Session.recall_credits, m.Recalled),
-    m.Unsubscribe: Route(Session.unsubscribe),
-    m.ListTopics: Route(Session.list_topics, m.TopicsReply),
-    m.DescribeTopic: Route(Session.describe_topic),
-}
+_IMMEDIATE: Final = frozenset(
+    {m.Extend, m.Release, m.Claim, m.Recall, m.Unsubscribe, m.ListTopics, m.DescribeTopic}
+)
 #: Operations that are queued in request order and complete through a callback, without a task.
-_PIPELINED: Final[dict[type, Route]] = {
-    m.Get: Route(Session.submit_get),
-    m.Change: Route(Session.submit_change, m.Changed),
-    m.Ack: Route(Session.submit_ack),
-    m.Nack: Route(Session.submit_nack),
+_PIPELINED: Final[dict[type, _Operation]] = {
+    m.Get: Session.submit_get,
+    m.Change: Session.submit_change,
+    m.Ack: Session.submit_ack,
+    m.Nack: Session.submit_nack,
 }
-#: Operations that may wait, and therefore run in their own task.
-_CONCURRENT: Final[dict[type, Route]] = {
-    m.ListPending: Route(Session.list_pending),
-    m.LocateReplay: Route(Session.locate_replay),
-    m.CountPending: Route(Session.count_pending, m.Counted),
-    m.CancelWhere: Route(Session.cancel_where),
-    m.CreateTopic: Route(Session.create_topic),
-    m.UpdateTopic: Route(Session.update_topic),
-    m.DeleteTopic: Route(Session.delete_topic),
-    m.ListGroups: Route(Session.list_groups, m.GroupsReply),
-    m.DescribeGroup: Route(Session.describe_group, m.GroupReply),
-    m.ResetGroup: Route(Session.reset_group, m.GroupMoved),
-    m.DeleteGroup: Route(Session.delete_group),
-    m.ListDeadLetters: Route(Session.list_dead_letters),
-    m.SettleDeadLetters: Route(Session.settle_dead_letters),
-    m.RetryDeadLetters: Route(Session.retry_dead_letters),
-    m.PutSchedule: Route(Session.put_schedule),
-    m.GetSchedule: Route(Session.get_schedule, m.ScheduleReply),
-    m.ListSchedules: Route(Session.list_schedules),
-    m.PauseSchedule: Route(Session.pause_schedule, m.ScheduleReply),
-    m.DeleteSchedule: Route(Session.delete_schedule),
-    m.PreviewSchedule: Route(Session.preview_schedule, m.Preview),
-    m.ReadTimeline: Route(Session.timeline, m.TimelineReply),
-    m.Stats: Route(Session.stats, m.StatsReply),
-    m.DescribeCluster: Route(Session.describe_cluster),
-    m.AddNode: Route(Session.add_node),
-    m.DrainNode: Route(Session.drain_node, m.Moves),
-    m.RemoveNode: Route(Session.remove_node, m.Moves),
-    m.TransferLeader: Route(Session.transfer_leader),
-    m.Rebalance: Route(Session.rebalance, m.Moves),
-    m.SetReplication: Route(Session.set_replication, m.Moves),
-    m.DescribeUpgrade: Route(Session.describe_upgrade, m.UpgradeReply),
-    m.FinalizeUpgrade: Route(Session.finalize_upgrade, m.UpgradeReply),
-    m.ReadMetadata: Route(Session.read_metadata),
-    m.DescribeLog: Route(Session.describe_log),
-    m.ReadLog: Route(Session.read_log),
-    m.CreateUser: Route(Session.create_user, m.UserReply),
-    m.UpdateUser: Route(Session.update_user, m.UserReply),
-    m.RevokeGrants: Route(Session.revoke_grants),
-    m.RotateToken: Route(Session.rotate_token, m.UserReply),
-    m.DeleteUser: Route(Session.delete_user),
-    m.ListUsers: Route(Session.list_users, m.UsersPage),
-    m.PutRole: Route(Session.put_role),
-    m.DeleteRole: Route(Session.delete_role),
-    m.ListRoles: Route(Session.list_roles, m.RolesPage),
-    m.CheckAccess: Route(Session.check_access, m.AccessReply),
+#: Any other request is served, in a task of its own, by the first operation that declares it.
+_DECLARED: Final[dict[type, _Operation]] = {
+    operation.schema: getattr(Session, name) for name, operation in reversed(OPERATIONS.items())
 }
 
 
@@ -135,7 +80,7 @@ class Requests:
         try:
             return await self._start(number, message)
         except ChronosError as error:
-            self._respond(number, None, error)
+            self._respond(number, m.Failed, error)
             return None
 
     def publish(self, message: m.Publish | m.Replace) -> Work | None:
@@ -165,7 +110,7 @@ class Requests:
 
     def _published(self, number: int, nbytes: int, result: m.Published | ChronosError) -> None:
         self.inflight_bytes -= nbytes
-        self._respond(number, None, result)
+        self._respond(number, m.Published, result)
 
     def leaders_changed(self, topics: frozenset[str]) -> None:
         """Tell the client that partition leaders changed, for each of `topics` that it uses."""
@@ -206,63 +151,59 @@ class Requests:
 
     async def _start(self, number: int, message: m.Message) -> Work | None:
         work: Work | None = None
-        if route := _PIPELINED.get(type(message)):
-            done = partial(self._respond, number, route.response)
-            work = await route.operation(self.session, **_arguments(message), done=done)
-        elif route := _IMMEDIATE.get(type(message)):
-            await self._call(number, route, message)
-        elif route := _CONCURRENT.get(type(message)):
-            work = partial(self._call, number, route, message)
+        if submit := _PIPELINED.get(type(message)):
+            done = partial(self._respond, number, cast("m.Request[Any]", message).response)
+            work = await submit(self.session, **_arguments(message), done=done)
+        elif not isinstance(message, m.Request):
+            self.unanswered -= 1  # A response to the node's own ping.
+        elif type(message) in _IMMEDIATE:
+            await self._call(message)
         elif isinstance(message, (m.Commit, m.Transact)):
             work = self._transaction(message)
         elif isinstance(message, m.Subscribe):
-            done = partial(self._respond, number, None)
+            done = partial(self._respond, number, m.Done)
             work = await self.session.submit_subscribe(message, client=self._client_name, done=done)
             self._follow(message.topic)
-        elif isinstance(message, m.FollowerReplay):
-            self._respond(number, m.ReplayOpened, await self.session.open_follower_replay(message))
         elif isinstance(message, m.Replay):
-            self._respond(number, m.ReplayOpened, await self.session.open_replay(message))
+            place = await _DECLARED[type(message)](self.session, message)
+            self._respond(number, m.ReplayOpened, place)
         elif isinstance(message, m.Ping):
             self.pinged = True
             self._respond(number, m.Pong, self._welcome().server_ms)
         else:
-            assert isinstance(message, m.Pong), f"no route for {type(message).__name__}"
-            self.unanswered -= 1  # A response to the node's own ping.
+            work = partial(self._call, message)
         return work
 
     def _transaction(self, message: m.Commit | m.Transact) -> Work:
-        route = Route(Session.commit) if isinstance(message, m.Commit) else Route(Session.transact)
         size = sum(len(one.batch) for one in message.effects)
         self.inflight_bytes += size
 
         async def work() -> None:
-            await self._call(message.request, route, message)
+            await self._call(message)
             self.inflight_bytes -= size
 
         return work
 
-    async def _call(self, number: int, route: Route, message: m.Message) -> None:
+    async def _call(self, message: m.Request[Any]) -> None:
         try:
-            result = await route.operation(self.session, **_arguments(message))
+            result = await _DECLARED[type(message)](self.session, **_arguments(message))
         except ChronosError as error:
             result = error
         if isinstance(result, m.TopicReply):
             self._follow(result.topic.name)
-        self._respond(number, route.response, result)
+        self._respond(message.request, message.response, result)
 
-    def _respond(
-        self, number: int, wrap: Callable[[int, Any], m.Answer] | None, result: Any
-    ) -> None:
+    def _respond(self, number: int, response: type[Any], result: Any) -> None:
+        """Send an operation's result: an error, a response, or the response's only field if any."""
         self.unanswered -= 1
-        if isinstance(result, ChronosError):
+        if type(result) is response:
+            self._send(replace(result, request=number))
+        elif isinstance(result, ChronosError):
             self._send(
                 m.Failed(number, result.code, result.message, result.retryable, result.details)
             )
-        elif wrap is not None:
-            self._send(wrap(number, result))
         else:
-            self._send(m.Done(number) if result is None else replace(result, request=number))
+            self._send(response(number) if result is None else response(number, result))
 
     def _follow(self, topic: str) -> None:
         if len(self._followed) < _FOLLOWED_MAX:

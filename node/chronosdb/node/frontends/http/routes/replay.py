@@ -28,10 +28,8 @@ from chronosdb.node.frontends.http.models import (
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import (
-    InvalidArgument,
-)
-from chronosdb.wire.messages.replay import STATES, ReplayBy
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.messages.replay import REPLAYED_STATES, ReplayBy
 
 routes: Final = Routes("Events")
 
@@ -109,7 +107,7 @@ def _bound(query: ReplayQuery, name: str, now_ms: int) -> int | None:
 def _event(events: ReplayChunk, batch: EventBatch, i: int, max_payload: int) -> ReplayedEvent:
     return ReplayedEvent(
         **event_fields(batch, i, max_payload) | {"schedule_ts": (events.due or batch.due)[i]},
-        state=STATES[events.states[i]],
+        state=REPLAYED_STATES[events.states[i]],
         partition=events.partition,
         offset=events.offsets[i],
         published_ts=events.published[i],
