@@ -8,12 +8,14 @@ from typing import Any
 import pytest
 
 from chronosdb.raft import (
+    LEVEL_SETTING,
     AdvanceSchedules,
     Command,
     CreateTopic,
     DeleteSchedule,
     DeleteTopic,
     PauseSchedule,
+    PutClusterSettings,
     PutSchedule,
     Request,
     Result,
@@ -23,6 +25,7 @@ from chronosdb.raft import (
     limits,
 )
 from chronosdb.raft.machine.encoding import encode
+from chronosdb.raft.machine.schedules import Schedules
 from chronosdb.raft.machine.state import ClusterState
 
 
@@ -165,3 +168,12 @@ def test_an_image_from_before_schedules_is_read():
     _, *before = state.to_plain()
     state.restore([1, *before[:-3]])
     assert not state.view.schedules
+
+
+@pytest.mark.parametrize(("level", "columns"), [(1, 7), (2, 9)])
+def test_a_draft_is_in_a_snapshot_only_at_its_feature_level(machine, level, columns):
+    machine.do(PutClusterSettings({LEVEL_SETTING: level}))
+    machine.put(paused=True)
+    [row] = Schedules.from_view(machine.schedules).to_plain()
+    assert (len(row), machine.schedules["s"].draft) == (columns, level == 2)
+    assert Schedules.from_plain([row]).view == machine.schedules

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from chronosdb.client.administration.auth import AuthAdmin, IssuedToken
 from chronosdb.client.administration.dead_letters import DeadLetter
-from chronosdb.client.administration.schedules import Schedule
+from chronosdb.client.administration.schedules import Schedule, ScheduleWarning
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
@@ -88,6 +88,7 @@ __all__ = [
     "RetryLater",
     "RoleInfo",
     "Schedule",
+    "ScheduleWarning",
     "Seams",
     "Sent",
     "StoredEvent",

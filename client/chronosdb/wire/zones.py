@@ -19,6 +19,7 @@ _OFFSET: Final = re.compile(
     r"(?:utc|gmt)? ?([+-])([01]\d|2[0-3]|\d(?!\d))(?::?([0-5]\d)(?::?([0-5]\d))?)?", re.ASCII
 )
 _MAX_NAME_CHARS: Final = 64
+_HOUR_MS: Final = 3_600_000
 
 
 def parse_zone(text: str) -> dt.tzinfo:
@@ -63,6 +64,20 @@ def zone_name(zone: str | dt.tzinfo) -> str:
     example = _names()[similar[0]] if similar else "Europe/Paris"
     raise InvalidArgument(
         f'there is no time zone {quoted(text)}; use an IANA name such as "{example}", or "UTC"'
+    )
+
+
+def interval_warning(every_ms: int | None, zone: str, now_ms: int) -> str | None:
+    """Return a warning if an interval's local times will move within a year, as the clocks change."""
+    if every_ms is None or every_ms <= _HOUR_MS or zone.lower() not in _names():
+        return None
+    rules, now_s = _load(zone_name(zone)), min(max(0, now_ms // 1000), 10**11)
+    weeks = (dt.datetime.fromtimestamp(now_s + week * 604_800, rules) for week in range(53))
+    if len({time.utcoffset() for time in weeks}) == 1:
+        return None
+    return (
+        f"an interval ignores the time zone {zone!r}, so its local time moves when the clocks"
+        ' change: use a cron expression, such as "0 9 * * *", or omit the zone'
     )
 
 

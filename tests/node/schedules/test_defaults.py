@@ -8,7 +8,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from chronosdb.client import InvalidArgument
+from chronosdb.client import InvalidArgument, ScheduleWarning
 from chronosdb.node.schedules.defaults import complete_timetable
 from tests.support.in_process import START_MS, broker
 from tests.support.schedule_owner import DAY_MS, spec
@@ -78,15 +78,41 @@ async def test_an_edit_keeps_the_pause_unless_told_to_resume(clock):
         assert not (await put(b"3", every=60, paused=False)).paused
 
 
-@pytest.mark.parametrize(
-    ("rule", "advice"),
-    [
-        ({"every_ms": DAY_MS, "tz": "Europe/Berlin"}, "--cron"),
-        ({"cron": "*/90 * * * *"}, "--every"),
-    ],
-)
-def test_a_misleading_rule_is_refused_unless_it_is_stored(rule, advice):
-    timetable = spec(**rule).timetable
-    with pytest.raises(InvalidArgument, match=advice):
+async def test_an_edit_ends_a_pause_that_only_a_put_asked_for(clock):
+    async with schedules(clock) as (_, put):
+        await put(b"draft 1", every=60, paused=True)
+        await put(b"draft 2", every=60, paused=True)
+        assert (await put(b"draft 2", every=60)).paused
+        assert not (await put(b"final", every=60)).paused
+
+
+@pytest.mark.parametrize("steps", ["draft pause", "draft resume pause", "final pause draft"])
+async def test_an_operators_pause_outlasts_drafts(clock, steps):
+    async with schedules(clock) as (api, put):
+        for step in steps.split():
+            if step in {"draft", "final"}:
+                await put(step.encode(), every=60, paused=step == "draft" or None)
+            else:
+                await getattr(api, step)("s")
+        assert (await put(b"edited", every=60)).paused
+
+
+async def test_an_interval_in_a_zone_without_clock_changes_needs_no_warning(clock):
+    async with schedules(clock) as (_, put):
+        assert (await put(b"", every=7200, tz="Asia/Tokyo")).next_ts == START_MS + 7_200_000
+
+
+async def test_an_interval_in_a_zone_with_clock_changes_runs_with_a_warning(clock):
+    async with schedules(clock) as (api, put):
+        with pytest.warns(ScheduleWarning, match="use a cron expression"):
+            stored = await put(b"", every=86_400, tz="Europe/Berlin")
+        with pytest.warns(ScheduleWarning):
+            times = await api.preview(every=86_400, tz="Europe/Berlin", count=1)
+        assert times == [stored.next_ts] == [START_MS + DAY_MS]
+
+
+def test_a_misleading_rule_is_refused_unless_it_is_stored():
+    timetable = spec(cron="*/90 * * * *").timetable
+    with pytest.raises(InvalidArgument, match="--every"):
         complete_timetable(timetable)
     assert complete_timetable(timetable, stored=timetable) == timetable

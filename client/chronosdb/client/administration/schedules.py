@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import warnings
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -24,13 +25,17 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_PAYLOAD_BYTES,
 )
 from chronosdb.wire.messages.schedules import AUTO
-from chronosdb.wire.zones import zone_name
+from chronosdb.wire.zones import interval_warning, zone_name
 
 #: Only keeps values encodable; the node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62
 #: The lowest feature level of a node that accepts `AUTO`.
 _AUTO_LEVEL: Final = 1
 _CATCH_UPS: Final = ("all", "latest", "none")
+
+
+class ScheduleWarning(UserWarning):
+    """A schedule is valid, but will not always run at the local times that it suggests."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -93,8 +98,8 @@ class Schedules:
         """Create or replace a schedule that publishes `payload` to `topic` repeatedly.
 
         Pass either `cron` or `every`. If an identical schedule exists, it is left unchanged, even
-        if paused. An edit keeps the pause, and the phase of an unchanged interval. A schedule has
-        no occurrences from before it was stored.
+        if paused. An edit keeps a pause made by `pause`, and the phase of an unchanged interval. A
+        schedule has no occurrences from before it was stored.
 
         Args:
             name: The schedule's unique name.
@@ -119,7 +124,8 @@ class Schedules:
                 for a given occurrence.
             start: The earliest time of an occurrence (aware datetime or epoch ms).
             end: The exclusive upper bound on occurrences.
-            paused: True pauses the schedule. False resumes it if this call changes it.
+            paused: True pauses the schedule until it is resumed, or edited without this argument.
+                False makes an edit also end a pause made by `pause`.
 
         Raises:
             TypeError: a datetime is naive.
@@ -152,8 +158,8 @@ class Schedules:
                 " are allowed"
             )
         spec = m.ScheduleSpec(topic, payload, checked_key, raw_meta, when, _catch_up(catch_up))
-        checked = _check_schedule(name)
-        return await self._put(checked, spec, paused)
+        self._warn_of(when)
+        return await self._put(_check_schedule(name), spec, paused)
 
     async def _put(self, name: str, spec: m.ScheduleSpec, paused: bool | None) -> Schedule:
         older = replace(spec, timetable=_without_auto(spec.timetable))
@@ -248,6 +254,7 @@ class Schedules:
                 end=self._time("end", end),
                 jitter=0,
             )
+            self._warn_of(what)
         else:
             what = _check_schedule(name)
         after_ms = self._time("after", after)
@@ -259,6 +266,10 @@ class Schedules:
             m.PreviewSchedule(0, older, after_ms, wanted),
         )
         return reply.occurrences
+
+    def _warn_of(self, when: m.Timetable) -> None:
+        if warning := interval_warning(when.every_ms, when.tz, self._now_ms()):
+            warnings.warn(warning, ScheduleWarning, stacklevel=3)
 
     def _time(self, what: str, time: Time | None) -> int | None:
         return None if time is None else time_ms(what, time, self._now_ms)

@@ -12,6 +12,7 @@ from typing import Any, Final, NoReturn
 import click
 from click.shell_completion import shell_complete
 
+from chronosdb.client.administration.schedules import ScheduleWarning
 from chronosdb.client.cli.completion import COMPLETION_VARIABLE
 from chronosdb.client.cli.context import shared_options
 from chronosdb.client.cli.exits import Exit, outcome
@@ -79,6 +80,8 @@ def run(argv: Sequence[str], **overrides: Any) -> int:
     try:
         # Times were checked as text. The library sees only numbers, and would doubt a date in 1970.
         with warnings.catch_warnings(action="ignore", category=ImplausibleTimeWarning):
+            warnings.simplefilter("always", ScheduleWarning)
+            warnings.showwarning = _show_warning
             _invoke(argv, overrides)
         sys.stdout.flush()
     except click.exceptions.Exit as done:
@@ -89,6 +92,10 @@ def run(argv: Sequence[str], **overrides: Any) -> int:
             sys.stderr.write(f"error: {printable(message)}\n")
         return code
     return Exit.OK
+
+
+def _show_warning(message: Warning | str, *_where: object, **_more: object) -> None:
+    sys.stderr.write(f"warning: {printable(str(message))}\n")
 
 
 def _distribution() -> str:

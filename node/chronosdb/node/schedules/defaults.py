@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -14,8 +13,6 @@ from chronosdb.sched.cron_spellings import standard_cron
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.schedules import AUTO
-
-_HOUR_MS: Final = 3_600_000
 
 
 def complete_spec(
@@ -67,11 +64,6 @@ def _checked(timetable: m.Timetable) -> m.Timetable:
             return replace(timetable, cron=standard_cron(timetable.cron))
         except RecurrenceError as error:
             raise InvalidArgument(str(error)) from None
-    if (timetable.every_ms or 0) > _HOUR_MS and timetable.tz not in ("UTC", "Etc/UTC"):
-        raise InvalidArgument(
-            f"an interval ignores the time zone {timetable.tz!r}, so its local time moves when the"
-            ' clocks change: use a cron expression, such as --cron "0 9 * * *", or omit the zone'
-        )
     return timetable
 
 

@@ -163,8 +163,9 @@ class Schedules:
             definition = encode_spec(self._complete(name, spec))
             known = self._metadata.view.schedules.get(name)
             if known is not None and known.paused:
-                # Stay paused: applications put their schedules at every start.
-                paused |= not request.resume or known.matches(spec.topic, definition, paused=True)
+                # Applications put their schedules at every start, which must not undo a pause.
+                resumes = request.resume or known.draft
+                paused |= not resumes or known.matches(spec.topic, definition, paused=True)
             if known is not None and not known.matches(spec.topic, definition, paused=paused):
                 await self.scheduler.publish_overdue(name, now_ms)
             command = PutSchedule(name, spec.topic, definition, paused, now_ms)

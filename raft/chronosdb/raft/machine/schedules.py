@@ -22,6 +22,7 @@ from chronosdb.raft.machine.commands import (
     ResumeSchedule,
     ScheduleCommand,
 )
+from chronosdb.raft.machine.features import FeatureLevel
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.topics import too_many
@@ -44,13 +45,13 @@ class Schedules:
             self._view = MappingProxyType(dict(self._schedules))
         return self._view
 
-    def apply(self, command: ScheduleCommand, index: int) -> Result:
-        """Apply the schedule command at log `index`."""
+    def apply(self, command: ScheduleCommand, index: int, level: int) -> Result:
+        """Apply the schedule command at log `index`, under the cluster's feature `level`."""
         match command:
             case PutOwnedSchedule() | ResumeOwnedSchedule():
-                return self._start_owned(command, index)
+                return self._start_owned(command, index, level)
             case PutSchedule():
-                return self._put(command, index)
+                return self._put(command, index, level)
             case PauseSchedule():
                 return self._pause(command)
             case ResumeSchedule():
@@ -66,7 +67,7 @@ class Schedules:
         for name in [s.name for s in self._schedules.values() if s.topic == topic]:
             self._delete(DeleteSchedule(name))
 
-    def _put(self, c: PutSchedule, index: int) -> Result:
+    def _put(self, c: PutSchedule, index: int, level: int) -> Result:
         problem = _problem(c)
         if problem:
             return Result(Status.INVALID, problem)
@@ -79,15 +80,17 @@ class Schedules:
         if grown > limits.SCHEDULE_BYTES_TOTAL_MAX:
             return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
         self._nbytes = grown
-        self._keep(ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms))
+        info = ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms)
+        held = known is not None and known.paused and not known.draft
+        self._keep(replace(info, draft=c.paused and not held and level >= FeatureLevel.V2))
         return Result(Status.OK, created=known is None, id=index)
 
     def _pause(self, c: PauseSchedule) -> Result:
         known = self._schedules.get(c.name)
         if known is None:
             return _missing(c.name)
-        if not known.paused:
-            self._keep(replace(known, paused=True))
+        if not known.paused or known.draft:
+            self._keep(replace(known, paused=True, draft=False))
         return Result(Status.OK, id=known.generation)
 
     def _resume(self, c: ResumeSchedule, index: int) -> Result:
@@ -96,13 +99,18 @@ class Schedules:
             return _missing(c.name)
         if not known.paused:
             return Result(Status.OK, id=known.generation)
-        self._keep(replace(known, paused=False, generation=index, done_ms=c.now_ms, owner=""))
+        running = replace(known, paused=False, draft=False, owner="")
+        self._keep(replace(running, generation=index, done_ms=c.now_ms))
         return Result(Status.OK, id=index)
 
-    def _start_owned(self, c: PutOwnedSchedule | ResumeOwnedSchedule, index: int) -> Result:
+    def _start_owned(
+        self, c: PutOwnedSchedule | ResumeOwnedSchedule, index: int, level: int
+    ) -> Result:
         if problem := name_problem("user", c.owner):
             return Result(Status.INVALID, problem)
-        result = self._put(c, index) if isinstance(c, PutSchedule) else self._resume(c, index)
+        result = (
+            self._put(c, index, level) if isinstance(c, PutSchedule) else self._resume(c, index)
+        )
         if result.status is Status.OK and (known := self._schedules[c.name]).owner != c.owner:
             self._keep(replace(known, owner=c.owner))
         return result
@@ -132,7 +140,7 @@ class Schedules:
         """Serialize the schedules for a snapshot (FORMAT.md)."""
         return [
             [s.name, s.topic, s.definition, s.paused, s.generation, s.put_ms, s.done_ms]
-            + ([s.owner] if s.owner else [])
+            + ([s.owner, True] if s.draft else [s.owner] if s.owner else [])
             for s in self._schedules.values()
         ]
 

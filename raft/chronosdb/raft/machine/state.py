@@ -237,7 +237,7 @@ class ClusterState:
     def _change_schedules(self, c: ScheduleCommand) -> Result:
         if isinstance(c, PutSchedule) and self._topics.get(c.topic) is None:
             return missing_topic(c.topic)
-        return self._schedules.apply(c, self._index)
+        return self._schedules.apply(c, self._index, int(self._settings.get(LEVEL_SETTING, 0)))
 
     def to_plain(self) -> list[Any]:
         """Serialize the whole state for a snapshot (FORMAT.md)."""

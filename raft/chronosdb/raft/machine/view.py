@@ -139,6 +139,8 @@ class ScheduleInfo:
     done_ms: int
     #: The user who last defined or resumed the schedule; empty without authentication.
     owner: str = ""
+    #: Whether the schedule is paused only because its definition said so. Needs feature level 2.
+    draft: bool = False
 
     def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
         """Return whether the schedule already has this topic, definition and paused state."""

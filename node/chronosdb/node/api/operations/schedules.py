@@ -47,7 +47,7 @@ class ScheduleOperations(BaseSession):
     async def put_schedule(
         self, name: str, *, spec: m.ScheduleSpec, paused: bool = False, resume: bool = False
     ) -> m.ScheduleReply:
-        """Create or replace a schedule. A paused one stays paused unless `resume` is true."""
+        """Create or replace a schedule. A pause by `pause_schedule` stays unless `resume`."""
         caller = self._backend.schedule_owners.caller(self.principal, name)
         return await self._backend.schedules.put(
             name, spec, paused=paused, resume=resume, caller=caller
