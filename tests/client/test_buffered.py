@@ -258,7 +258,8 @@ async def test_events_of_one_key_stay_in_order() -> None:
 async def test_flush_raises_each_unseen_failure_once() -> None:
     async with anyio.create_task_group() as tasks:
         buffered = publisher(Broker(), tasks)
-        seen, _ = [await buffered.send(b"", message_id=name) for name in ("bad1", "bad2")]
+        seen = await buffered.send(b"", message_id="bad1")
+        await buffered.send(b"", message_id="bad2")
         for _ in range(2):
             with pytest.raises(Conflict):
                 await seen
@@ -309,3 +310,35 @@ async def test_an_exception_in_the_block_does_not_hide_failures(kind, raised) ->
             async with db.publisher("orders") as buffered:
                 await buffered.send(b"")
                 raise kind
+
+
+@both_backends
+async def test_handles_that_are_kept_tell_their_errors_after_the_block() -> None:
+    async with node_and_client() as (node, db):
+        node.script(m.Publish, fails_with(Conflict("taken")))
+        async with db.publisher("orders") as buffered:
+            sent = await buffered.send(b"")
+        with pytest.raises(Conflict, match="taken"):
+            await sent
+
+
+@both_backends
+async def test_a_kept_handle_counts_if_another_is_gone() -> None:
+    async with anyio.create_task_group() as tasks:
+        buffered = publisher(Broker(), tasks)
+        handles = [await buffered.send(b"", message_id=name) for name in ("bad1", "bad2")]
+        del handles[0]
+        with pytest.raises(Conflict, match="2 of the buffered events"):
+            await buffered.finish()
+
+
+@both_backends
+async def test_discarding_unread_failures_after_the_block_warns_once() -> None:
+    async with anyio.create_task_group() as tasks:
+        buffered = publisher(Broker(), tasks)
+        handles = [await buffered.send(b"", message_id=name) for name in ("bad1", "bad2")]
+        await buffered.finish()
+        buffered.close()
+    with pytest.warns(RuntimeWarning, match="2 of the buffered events") as caught:
+        handles.clear()
+    assert len(caught) == 1

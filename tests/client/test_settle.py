@@ -262,6 +262,7 @@ async def test_cancelled_block_nacks_without_waiting() -> None:
         with anyio.move_on_after(1):
             async with await anext(events):
                 await anyio.sleep_forever()
+        assert await events.receive(timeout=0) is None
         await anyio.wait_all_tasks_blocked()
         assert [nack.position for nack in node.got(m.Nack)] == [0]
 

@@ -298,8 +298,9 @@ class Client:
         """Open a `BufferedPublisher`, which batches events that are sent one at a time.
 
         Leaving the `async with` block waits for all results. A rejected event does not affect the
-        others. Its error is raised by its `Sent` handle, or else by `flush` or on leaving the block.
-        If the block itself raises, its exception gets the error as a note. Only cancellation leaves
+        others. Its error is raised by its `Sent` handle, or else by `flush`. Leaving the block
+        raises it only if a failed handle was discarded, so kept ones can be read afterwards. If the
+        block itself raises, its exception gets the error as a note. Only cancellation leaves
         without waiting.
 
         Args:
@@ -335,7 +336,7 @@ class Client:
                 error.add_note(failure.message)
             raise
         else:
-            await publisher.flush()
+            await publisher.finish()
         finally:
             publisher.close()
 
@@ -604,16 +605,18 @@ class Client:
         membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
         self._inboxes.append(inbox)
-        failure = None
+        sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
+        transactor = Transactor(sender, self._seams, inbox)
+        subscription, failure = Subscription(membership, inbox, transactor, self._tasks), None
         try:
             await membership.joined()
-            sender = CommitSender(self._cluster, self._tasks, self._ids, options, membership)
-            yield Subscription(membership, inbox, Transactor(sender, self._seams, inbox))
+            yield subscription
         except BaseException as error:
             failure = error
             raise
         finally:
             self._inboxes.remove(inbox)
+            subscription.interruptions.end(failure)
             await membership.leave(failure)
 
     # ---- administration ----------------------------------------------------------------------

@@ -301,3 +301,48 @@ async def test_polling_without_a_wait_receives_a_suspected_event(autojump_clock)
         async with consume(db) as events:
             await trio.sleep(0.1)
             assert (await events.receive(timeout=0)).message_id == "0"
+
+
+async def hang(event, transactional=False, limit=trio.move_on_after):
+    with limit(0.05):
+        async with event.transaction() if transactional else event:
+            await trio.sleep_forever()
+
+
+@pytest.mark.parametrize("transactional", [False, True])
+async def test_a_timeout_around_the_block_is_a_failed_attempt(autojump_clock, transactional):
+    async with queue(autojump_clock, 1, max_attempts=2) as (_, db):
+        async with consume(db) as events:
+            for _ in range(2):
+                await hang(await events.receive(), transactional)
+            assert await events.receive(timeout=0.1) is None
+        assert await outcome(db) == (0, ["0"])
+
+
+async def test_a_timeout_in_the_events_own_task_is_a_failed_attempt(autojump_clock):
+    async with queue(autojump_clock, 1, max_attempts=2) as (_, db):
+        async with consume(db, credits=1) as events, trio.open_nursery() as handlers:
+            for _ in range(2):
+                handlers.start_soon(hang, await events.receive())
+            assert await events.receive(timeout=3) is None
+        assert await outcome(db) == (0, ["0"])
+
+
+async def test_a_timeout_that_ends_the_consumer_is_a_failed_attempt(autojump_clock):
+    async with queue(autojump_clock, 1, max_attempts=1) as (_, db):
+        with suppress(trio.TooSlowError):
+            async with consume(db) as events:
+                await hang(await events.receive(), limit=trio.fail_after)
+        assert await outcome(db) == (0, ["0"])
+
+
+@pytest.mark.parametrize("others_s", [0, 0.5])
+async def test_a_shutdown_that_cancels_tasks_in_turn_uses_no_attempt(autojump_clock, others_s):
+    async with queue(autojump_clock, 1, max_attempts=1) as (_, db):
+        async with consume(db) as events:
+            async with trio.open_nursery() as handlers:
+                handlers.start_soon(hang, await events.receive())
+                await trio.sleep(0.1)
+                await events.receive(timeout=others_s)
+            await trio.sleep(3)  # The application cleans up.
+        assert await outcome(db) == (1, [])

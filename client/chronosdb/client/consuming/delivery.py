@@ -43,6 +43,12 @@ class Settler(Protocol):
     def release(self, event: Slice, reason: str) -> None:
         """Return a delivery to the group. A node too old for that gets a nack with `reason`."""
 
+    def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
+        """Nack deliveries without waiting for the response."""
+
+    def interrupt(self, slices: Sequence[Slice], error: BaseException) -> None:
+        """Nack deliveries whose block was cancelled, or release them if that was a shutdown."""
+
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Extend an event's ack deadline; raise LeaseLost if this consumer no longer holds it."""
 
@@ -55,8 +61,9 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
     `async with delivery:` renews the lease while the block runs, up to the subscription's
     `max_runtime`. It acks if the block succeeds, and nacks if it raises: the exception propagates,
-    and its type and text become the nack reason. Cancellation, SystemExit and KeyboardInterrupt
-    release the event without a failure.
+    and its type and text become the nack reason. SystemExit and KeyboardInterrupt release the event
+    without a failure. So does cancellation, unless the application goes on consuming, as it does
+    after a timeout.
     """
 
     _settler: Settler
@@ -183,7 +190,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
                 # Do not mask the handler's error. The ack timeout will redeliver the event.
                 return
         else:
-            self._settler.release(self._slice, type(error).__name__)
+            self._settler.interrupt((self._slice,), error)
 
     def __repr__(self) -> str:
         return (

@@ -47,7 +47,7 @@ class Inbox:
         #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
         self._shortened = Signal()
         #: The number of application tasks that wait for an event.
-        self._waiting = 0
+        self.waiting = 0
         #: Whether the application found no event when it last asked. It may poll instead of waiting.
         self._unserved = False
         #: Set when the nodes may need to be told that the application is idle.
@@ -65,7 +65,7 @@ class Inbox:
     @property
     def is_idle(self) -> bool:
         """Whether the application could start an event now, and none is buffered."""
-        wants_event = self._waiting > 0 or self._unserved
+        wants_event = self.waiting > 0 or self._unserved
         return wants_event and not self._chunks and self._isolated is None
 
     def drop(self, account: NodeCredits) -> None:
@@ -128,11 +128,11 @@ class Inbox:
             self.leases.stale = False
             self._notify()
         self.maybe_idle.set()
-        self._waiting += 1
+        self.waiting += 1
         try:
             await self._changed.wait()
         finally:
-            self._waiting -= 1
+            self.waiting -= 1
 
     def take(self, limit: int, now_s: float) -> list[Slice]:
         """Remove and return up to `limit` buffered deliveries that may be started now."""
@@ -192,14 +192,14 @@ class Inbox:
         Events that the application is processing can time out too. Their flow-control credits are
         freed only when the application waits for a new event, so a hung application gets no more.
         """
-        if self._waiting:
+        if self.waiting:
             self.activity.record()
         if self._chunks:  # With an empty buffer, the application may just be waiting.
             self.activity.update(now_s, self._chunks[0].lease_s)
         for chunk in [one for one in self._chunks if self.leases.buffer_expired(one, now_s)]:
             self._truncate(chunk, chunk.handed)
         for chunk in self.leases.expired(now_s):
-            if self._waiting or self._isolated is not None:
+            if self.waiting or self._isolated is not None:
                 self._free(chunk, chunk.lose(0, chunk.handed))
 
     def check(self) -> None:
@@ -260,7 +260,7 @@ class Inbox:
         if not self.credits.held:
             if self._isolated is not None:
                 self._isolated_changed.fire()
-            elif self._waiting and self._chunks:  # An event waits to run alone.
+            elif self.waiting and self._chunks:  # An event waits to run alone.
                 self._notify()
 
     def _notify(self) -> None:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import Final, Self
 
 import anyio
+from anyio.abc import TaskGroup
 
 from chronosdb.client.arguments import check_count, span_ms
 from chronosdb.client.consuming.attachment import Attachment, Source
@@ -18,6 +19,7 @@ from chronosdb.client.consuming.chunk import OPEN, Slice
 from chronosdb.client.consuming.claims import claim
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
+from chronosdb.client.consuming.interruptions import Interruptions
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
@@ -46,7 +48,10 @@ class Subscription:
     Several tasks may share it; each event goes to one of them.
     """
 
-    def __init__(self, membership: Membership, inbox: Inbox, transactor: Transactor) -> None:
+    def __init__(
+        self, membership: Membership, inbox: Inbox, transactor: Transactor, tasks: TaskGroup
+    ) -> None:
+        self.interruptions = Interruptions(self, inbox, tasks)
         self._transactor = transactor
         self._membership = membership
         self._inbox = inbox
@@ -97,6 +102,8 @@ class Subscription:
     async def next_slices(self, limit: int, deadline_s: float = math.inf) -> list[Slice]:
         """Wait for up to `limit` deliveries. Return none at the deadline, or once closed."""
         inbox = self._inbox
+        if self.interruptions.held:
+            self.interruptions.resume()
         while not inbox.closed:
             now_s = anyio.current_time()
             if now_s > self._yielded_s + _PAUSE_EVERY_S and self._membership.acks:
@@ -199,6 +206,10 @@ class Subscription:
         for part in slices:
             with suppress(LeaseLost):
                 self._send_nacks(part, None, reason)
+
+    def interrupt(self, slices: Sequence[Slice], error: BaseException) -> None:
+        """Nack deliveries whose block was cancelled, or release them if that was a shutdown."""
+        self.interruptions.add(slices, error)
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Extend a delivered event's ack deadline; see `Delivery.extend`."""

@@ -45,7 +45,7 @@ class Transactor:
                 for chunk, start, stop in slices:
                     chunk.aborted |= frozenset(range(start, stop))
             else:
-                self._release(slices)
+                settler.interrupt(slices, error)
 
         async def commit(effects: EffectList) -> m.Committed:
             try:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Callable, Generator, Sequence
-from functools import partial
 from typing import Final
 
 import anyio
@@ -173,18 +172,29 @@ class BufferedPublisher:
             ChronosError: events failed, and neither their handles nor an earlier flush raised the
                 errors. `details["failed"]` counts them and `details["message_ids"]` lists them.
         """
+        await self._drain()
+        self._raise_failures()
+
+    async def finish(self) -> None:
+        """Flush at the end of the block, but leave failures to handles that are all still held."""
+        await self._drain()
+        if self._failures.has_discarded:
+            self._raise_failures()
+
+    async def _drain(self) -> None:
         for queue in self._queues.values():
             queue.full.set()
-        for sent in list(self._unsettled):
-            if not sent.done:
-                await sent.settled()
+        await _settled(list(self._unsettled))
         await anyio.lowlevel.checkpoint()  # Let tasks that await a handle see its error first.
+
+    def _raise_failures(self) -> None:
         failures, self._failures = self._failures, UnseenFailures()
         failures.check()
 
     def close(self) -> None:
         """Reject further events. Buffered events are still sent while the client is open."""
         self._closed = True
+        self._failures.close()
 
     async def _send_soon(self, queue: _Queue) -> None:
         """Send one batch once it is full or the linger time has passed."""
@@ -199,25 +209,36 @@ class BufferedPublisher:
                 await self._send(batch)
         except BaseException:
             # The client is closing, so fail all remaining events.
-            self.close()
+            self._closed = True
+            self._failures.has_discarded |= bool(self._unsettled)  # The traceback holds handles.
             for sent in list(self._unsettled):
                 self._settle(sent, client_closed())
             raise
 
-    async def _send(self, batch: Sequence[Sent]) -> None:
+    async def _send(self, batch: list[Sent]) -> None:
         outcomes = await publish_each(self._publish, [sent.event for sent in batch])
+        self._settle_all(batch, outcomes)
+        batch.clear()  # An error's traceback can reach this frame, and must keep no handle alive.
+
+    def _settle_all(self, batch: Sequence[Sent], outcomes: Sequence[Outcome]) -> None:
         for sent, outcome in zip(batch, outcomes, strict=True):
             if not sent.done:  # Closing the client may have failed it already.
                 self._settle(sent, outcome)
 
     def _settle(self, sent: Sent, outcome: Outcome) -> None:
         if isinstance(outcome, ChronosError):
-            number = self._failures.add(sent.event.message_id, outcome)
-            sent.settle(outcome, partial(self._failures.remove, number))
+            sent.settle(outcome, self._failures.add(sent, sent.event.message_id, outcome))
         else:
             sent.settle(outcome)
         self._capacity.release()
         del self._unsettled[sent]
+
+
+async def _settled(handles: list[Sent]) -> None:
+    """Wait for results in a frame of its own, which keeps no handle alive afterwards."""
+    for sent in handles:
+        if not sent.done:
+            await sent.settled()
 
 
 def check_linger(linger: Duration) -> float:

@@ -2,6 +2,10 @@
 
 from __future__ import annotations
 
+import warnings
+import weakref
+from collections.abc import Callable
+from functools import partial
 from typing import Final
 
 from chronosdb.client.runtime.errors import to_error, to_failed
@@ -20,9 +24,15 @@ class UnseenFailures:
         self._count = 0
         self._listed: dict[int, tuple[str | None, ChronosError]] = {}
         self._latest: tuple[str | None, ChronosError]
+        #: Whether one of the handles is gone, so that the application can no longer see its error.
+        self.has_discarded = False
+        #: Whether no flush will raise the failures, and nothing has reported them yet.
+        self._must_warn = False
 
-    def add(self, message_id: str | None, error: ChronosError) -> int:
-        """Record a failure, and return its number for `remove`."""
+    def add(
+        self, handle: object, message_id: str | None, error: ChronosError
+    ) -> Callable[[], None]:
+        """Record a failure. Call the returned function once if the application sees it."""
         if self._count % MAX_LISTED == 0:
             log.warning("publishing the buffered event %r failed: %r", message_id, str(error))
         self._added += 1
@@ -30,24 +40,40 @@ class UnseenFailures:
         self._latest = message_id, error
         if len(self._listed) < MAX_LISTED:
             self._listed[self._added] = self._latest
-        return self._added
+        return partial(self._remove, self._added, weakref.finalize(handle, self._discard).detach)
 
-    def remove(self, number: int) -> None:
-        """Forget a failure that the application has seen. Call this at most once per number."""
-        self._count -= 1
-        self._listed.pop(number, None)
+    def close(self) -> None:
+        """Warn from now on if a handle is discarded with an unseen error, because no flush follows."""
+        self._must_warn = True
 
     def check(self) -> None:
         """Raise a summary of the failures, if any, with the type of the first one."""
-        if not self._count:
-            return
-        message_id, first = next(iter(self._listed.values()), self._latest)
+        self._must_warn = False
+        if self._count:
+            raise self._summary()
+
+    def _remove(self, number: int, detach: Callable[[], object]) -> None:
+        detach()
+        self._count -= 1
+        self._listed.pop(number, None)
+
+    def _discard(self) -> None:
+        """Note that a handle is gone. Runs in any thread, at the latest when the process exits."""
+        self.has_discarded = True
+        if self._must_warn:
+            self._must_warn = False
+            message = f"{self._summary().message}; read each handle, or call flush() in the block"
+            warnings.warn(message, RuntimeWarning, stacklevel=1)
+
+    def _summary(self) -> ChronosError:
+        listed = list(self._listed.values())
+        message_id, first = next(iter(listed), self._latest)
         error = to_error(to_failed(first))
         error.message = (
             f"publishing failed for {self._count:,} of the buffered events,"
             f" including {message_id!r}: {first.message}"
         )
         error.args = (error.message,)
-        ids = [name for name, _ in self._listed.values()]
+        ids = [name for name, _ in listed]
         error.details = {**first.details, "failed": self._count, "message_ids": ids}
-        raise error
+        return error

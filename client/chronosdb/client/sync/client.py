@@ -38,18 +38,23 @@ def connect(
     tls: Tls = False,
     timeout: Duration = 10.0,
     client_name: str | None = None,
+    lazy: bool = False,
 ) -> SyncClient:
     """Connect to a node or cluster, and return a blocking client.
 
     The client stays open until `close`, the end of its `with` block or interpreter exit. In a
     forked child, it opens new connections on first use.
 
-    See `chronosdb.client.connect` for the arguments and errors.
+    With `lazy`, it connects when its `with` block is entered or on first use, and raises the errors
+    of connecting then. The next use after such an error tries again.
+
+    See `chronosdb.client.connect` for the other arguments and errors.
     """
     return _OwningClient(
         partial(
             connect_async, addresses, token=token, tls=tls, timeout=timeout, client_name=client_name
-        )
+        ),
+        lazy=lazy,
     )
 
 
@@ -308,13 +313,21 @@ class _Connected(NamedTuple):
 class _OwningClient(SyncClient):
     """A blocking client that has its own thread and connections in each process that uses it."""
 
-    def __init__(self, connect: Connect) -> None:
+    def __init__(self, connect: Connect, *, lazy: bool) -> None:
         self._connect = connect
         self._closed = False
         #: Both are keyed by process id, because a fork loses threads and can copy a held lock.
         self._connected: dict[int, _Connected] = {}
         self._locks: dict[int, AbstractContextManager[object]] = {}
-        self._in_this_process()
+        self._lazy = lazy
+        if not lazy:
+            self._in_this_process()
+
+    @override
+    def __enter__(self) -> Self:
+        if self._lazy:
+            self._in_this_process()
+        return self
 
     @property
     @override

@@ -1,0 +1,82 @@
+"""Events whose `with` block or transaction was cancelled.
+
+A timeout around the block is a failed attempt, and a shutdown is not. Both arrive as the same
+exception, so the event is held until the application shows which it was: it goes on consuming, or
+it ends its subscription.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Final, NamedTuple
+
+import anyio
+from anyio.abc import TaskGroup
+
+from chronosdb.client.consuming.chunk import OPEN, Slice
+from chronosdb.client.consuming.delivery import Settler
+from chronosdb.client.consuming.inbox import Inbox
+
+#: A shutdown cancels its tasks within this time. Until then, only the cancelled task itself proves
+#: that the application goes on.
+SHUTDOWN_S: Final = 1.0
+_REASON: Final = "the handler timed out or was cancelled"
+
+
+class _Held(NamedTuple):
+    slices: Sequence[Slice]
+    task: int
+    shutdown_by_s: float
+
+
+class Interruptions:
+    """The cancelled events of one subscription that are neither nacked nor released yet."""
+
+    def __init__(self, settler: Settler, inbox: Inbox, tasks: TaskGroup) -> None:
+        self._settler = settler
+        self._inbox = inbox
+        self._tasks = tasks
+        self.held: list[_Held] = []
+
+    def add(self, slices: Sequence[Slice], error: BaseException) -> None:
+        """Hold the events of a block that `error` ended, or release them if it is a shutdown."""
+        if self._inbox.closed or isinstance(error, SystemExit | KeyboardInterrupt | GeneratorExit):
+            self._settle(slices, failed=False)
+            return
+        by_s = anyio.current_time() + SHUTDOWN_S
+        self.held.append(_Held(slices, anyio.get_current_task().id, by_s))
+        self._tasks.start_soon(self._check_at, by_s)
+
+    def resume(self) -> None:
+        """Nack the events that the current task's wish for another event shows to have failed."""
+        task, now_s = anyio.get_current_task().id, anyio.current_time()
+        held, self.held = self.held, []
+        for one in held:
+            if one.task == task or one.shutdown_by_s <= now_s:
+                self._settle(one.slices, failed=True)
+            else:
+                self.held.append(one)
+
+    def end(self, error: BaseException | None) -> None:
+        """Release the held events, or nack them if a timeout's `error` ends the subscription."""
+        timed_out = isinstance(error, TimeoutError) or type(error).__name__ == "TooSlowError"
+        held, self.held = self.held, []
+        for one in held:
+            self._settle(one.slices, failed=timed_out)
+
+    async def _check_at(self, time_s: float) -> None:
+        while anyio.current_time() < time_s:  # noqa: ASYNC110 - asyncio may wake a task early
+            await anyio.sleep_until(time_s)
+        if self._inbox.closed:
+            self.end(None)
+        elif self._inbox.waiting:
+            self.resume()
+
+    def _settle(self, slices: Sequence[Slice], *, failed: bool) -> None:
+        for chunk, start, stop in slices:
+            for index in range(start, stop):
+                event = Slice(chunk, index, index + 1)
+                if failed and chunk.marks[index] == OPEN and not self._inbox.closed:
+                    self._settler.nack_soon((event,), _REASON)
+                else:
+                    self._settler.release(event, _REASON)
