@@ -30,8 +30,9 @@ def test_counts_are_ints_within_their_limits(value: Any) -> None:
 
 def test_settings_are_numbers() -> None:
     assert a.check_settings({"retention_ms": 5}) == {"retention_ms": 5}
+    assert a.check_settings({"ack_timeout_ms": "5m"}) == {"ack_timeout_ms": 300_000}
     with pytest.raises(InvalidArgument, match="retention_ms must be an int"):
-        a.check_settings({"retention_ms": "5"})
+        a.check_settings({"retention_ms": 5.5})
 
 
 def test_retention_is_given_in_seconds_and_only_once() -> None:

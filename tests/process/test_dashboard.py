@@ -305,7 +305,7 @@ def test_empty_denied_offline_and_revoked_states(page, site):
         "group?topic=few&name=g": "Not found",
         "dead-letters": "No dead letters",
         "schedules": "No schedules",
-        "event?topic=few&id=..": "Use the chronos command",
+        "group?topic=few&name=..": "A name cannot be",
         "constructor": "There is no such page",
         "timeline": "Nothing is due",
     }.items():

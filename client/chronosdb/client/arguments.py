@@ -25,7 +25,7 @@ from chronosdb.wire.limits import (
     NAME_PATTERN,
 )
 from chronosdb.wire.times import is_now
-from chronosdb.wire.units import parse_duration_ms
+from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
 MODES: Final = ("ordered", "shared", "keyed")
 STARTS: Final = ("earliest", "latest")
@@ -62,7 +62,7 @@ def check_credits(value: object) -> int:
 
 
 def check_settings(settings: Mapping[str, object], retention: object = None) -> dict[str, int]:
-    """Validate integer topic settings, converting `retention` (seconds) to `retention_ms`.
+    """Convert topic settings to integers, and `retention` (seconds) to `retention_ms`.
 
     Raises:
         TypeError: both `retention` and `retention_ms` are given.
@@ -71,7 +71,26 @@ def check_settings(settings: Mapping[str, object], retention: object = None) -> 
         if "retention_ms" in settings:
             raise TypeError("give retention (seconds) or retention_ms, not both")
         settings = {**settings, "retention_ms": span_ms("retention", retention, MAX_TIME_MS)}
-    return {name: check_count(name, value, -(2**63), 2**63 - 1) for name, value in settings.items()}
+    return {name: check_setting(name, value) for name, value in settings.items()}
+
+
+def check_setting(name: str, value: object) -> int:
+    """Convert a topic setting to an integer. It may be text such as "30s", "10GB" or "quorum"."""
+    if isinstance(value, str):
+        try:
+            if re.fullmatch(r"-?[0-9]{1,30}", value):
+                value = int(value)
+            elif name.endswith("_ms"):
+                value = parse_duration_ms(value)
+            elif name.endswith("_bytes"):
+                value = parse_size_bytes(value)
+        except InvalidArgument as error:
+            raise InvalidArgument(f"invalid {name}: {error}") from None
+    if name == "acks" and isinstance(value, str):
+        value = check_acks(value)
+    if isinstance(value, str):
+        raise InvalidArgument(f"invalid {name}: {_shown(value)} is not a whole number")
+    return check_count(name, value, -(2**63), 2**63 - 1)
 
 
 def check_reset(names: Iterable[str]) -> list[str]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 
+from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.http import server
 from tests.process.harness import http_get
 
@@ -83,4 +84,41 @@ async def test_a_client_that_stops_reading_is_not_waited_for(ended_by, monkeypat
             with trio.move_on_after(10, shield=True):
                 await page.sent.wait()
             assert page.sent.is_set()
+        nursery.cancel_scope.cancel()
+
+
+async def test_an_idle_connection_is_closed_after_the_configured_time():
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0", None, 200)
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            began_s = trio.current_time()
+            await stream.send_all(b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n")
+            with trio.fail_after(4):
+                assert b"".join([data async for data in stream]).startswith(b"HTTP/1.1 200")
+            assert trio.current_time() - began_s >= 0.2
+        nursery.cancel_scope.cancel()
+
+
+def test_idle_connections_outlast_those_of_common_pools_and_load_balancers():
+    assert Config().http_idle_timeout_ms > 90_000
+
+
+@pytest.mark.parametrize("responses", [0, 1])
+@pytest.mark.parametrize(
+    "request_bytes", [b"GET /health HTTP/1.1\r\nHost: a\r\n\r\n", PREFACE + NO_SETTINGS]
+)
+async def test_a_connection_that_the_client_closed_is_released_at_once(request_bytes, responses):
+    """Otherwise clients without a pool would use up the file descriptors."""
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(
+            server.serve, server.NodeEndpoints(), "127.0.0.1:0", None, 600_000
+        )
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(request_bytes)
+            for _ in range(responses):
+                await stream.receive_some()
+            await stream.send_eof()
+            with trio.fail_after(10):
+                while await stream.receive_some():
+                    pass
         nursery.cancel_scope.cancel()

@@ -5,12 +5,12 @@ from __future__ import annotations
 import base64
 import math
 import os
-import re
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
 import click
 
+from chronosdb.client.arguments import check_setting
 from chronosdb.wire.epoch import format_time as format_time  # noqa: PLC0414 - re-exported
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.text import quoted
@@ -120,13 +120,7 @@ def parse_setting(text: str) -> tuple[str, int]:
     if name == "retention":
         # Require a unit: a bare number means seconds in the Python API but would mean ms here.
         return "retention_ms", parse_duration_ms(value)
-    if re.fullmatch(r"-?[0-9]+", value, re.ASCII):
-        return name, int(value)
-    if name.endswith("_ms"):
-        return name, parse_duration_ms(value)
-    if name.endswith("_bytes"):
-        return name, parse_size_bytes(value)
-    raise ValueError(f"{quoted(value)} is not a whole number")
+    return name, check_setting(name, value)
 
 
 def parsed_by(parse: Callable[[str], Any]) -> Callable[[click.Context, click.Parameter, Any], Any]:

@@ -157,7 +157,11 @@ class Node:
                     if config.http is not None:
                         with address_in_errors(str(config.http)):
                             urls = await nursery.start(
-                                http.serve, self._http_app, str(config.http), self._tls.acceptor
+                                http.serve,
+                                self._http_app,
+                                str(config.http),
+                                self._tls.acceptor,
+                                config.http_idle_timeout_ms,
                             )
                         self._http_address = urls[0].removeprefix("http://")
                         logger.info("health and metrics are at %s", self._http_address)

@@ -100,6 +100,14 @@ class Config:
         "Host names under which clients reach the API and the dashboard, besides IP addresses, "
         "localhost and the hosts in http, listen and advertise.",
     )
+    http_idle_timeout_ms: int = setting(
+        "2m",
+        DURATION,
+        "Close an HTTP connection that is idle for this long. Keep it above the idle timeout of a "
+        "load balancer or proxy in front of the node.",
+        low="5s",
+        high="1d",
+    )
     kafka_listen: Address | None = setting(
         "off",
         ADDRESS_OR_OFF,

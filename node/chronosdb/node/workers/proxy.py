@@ -24,7 +24,7 @@ from chronosdb.node.workers.process import WorkerProcess
 _CONNECT_S: Final = 2.0
 #: Longer than a worker allows for a request's body and a long poll together.
 _EXCHANGE_S: Final = 150.0
-#: Well below the 5 s after which a worker closes an idle connection.
+#: Well below the lowest `http_idle_timeout`, after which a worker closes a connection.
 _REUSE_S: Final = 2.0
 _IDLE_MAX: Final = 32
 _CHUNK_BYTES: Final = 65_536

@@ -85,7 +85,11 @@ class Supervisor:
                     pages = self._endpoints(list(workers.values()))
                     with address_in_errors(str(config.http)):
                         await nursery.start(
-                            server.serve, pages, str(config.http), self._tls.acceptor
+                            server.serve,
+                            pages,
+                            str(config.http),
+                            self._tls.acceptor,
+                            config.http_idle_timeout_ms,
                         )
                 await self._start(nursery, workers, identity)
                 address = workers[FIRST_WORKER].address

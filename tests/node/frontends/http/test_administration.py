@@ -35,3 +35,13 @@ async def test_the_status_names_replicas_and_problems(autojump_clock):
         await nodes["n3"].kill()
         problems = (await Api(nodes["n1"]).get("/cluster"))["problems"]
         assert ("node_down", "n3") in [(p["kind"], p["node"]) for p in problems]
+
+
+async def test_topic_settings_take_the_text_that_the_command_line_takes(autojump_clock):
+    text = {"ack_timeout_ms": "5m", "retention": "7d", "retention_bytes": "10GB", "acks": "all"}
+    numbers = {"ack_timeout_ms": 300_000, "retention_bytes": 10**10, "acks": 2}
+    async with standalone_api(autojump_clock) as (api, _):
+        created = await api.put("/topics/u", settings=text)
+        assert created["settings"] == numbers | {"retention_ms": 604_800_000}
+        changed = await api.patch("/topics/u", settings={"retention": None, "backoff_ms": "2s"})
+        assert changed["settings"] == numbers | {"backoff_ms": 2000}

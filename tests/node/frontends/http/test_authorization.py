@@ -33,6 +33,9 @@ NEEDS = {
     "get_event": ("read topic", None),
     "cancel_event": ("change topic", None),
     "reschedule_event": ("change topic", {"at": "now"}),
+    "get_event_by_query": ("read topic", None),
+    "cancel_event_by_query": ("change topic", None),
+    "reschedule_event_by_query": ("change topic", {"at": "now"}),
     "list_events": ("read topic", None),
     "count_events": ("read topic", None),
     "cancel_events": ("change topic", {"key": "k"}),
@@ -63,6 +66,7 @@ async def status_of(api, name):
     path = BY_NAME[name].path.removeprefix(PREFIX).replace(":path", "")
     topic = "absent" if name == "delete_topic" else "t"
     path = path.format(topic=topic, group="g", name="s", message_id="a")
+    path += "?message_id=a" if name.endswith("_by_query") else ""
     return (await api.send(BY_NAME[name].method, path, json=NEEDS[name][1])).status_code
 
 

@@ -171,3 +171,28 @@ async def test_the_largest_events_pass_between_nodes(autojump_clock):
         for size in sizes:
             [event] = (await api.post("/topics/big/groups/g/pull", limit=9, wait=5))["events"]
             assert event["payload_bytes"] == size
+
+
+async def test_any_id_can_be_addressed_in_the_query(autojump_clock):
+    names = ["gid://shop/Order/1", "gid:/shop/Order/1", "..", ".", "/", "a+b &c=%2F#?", "007"]
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, len(names), message_id=names.__getitem__, after=600)
+        for n, name in enumerate(names):
+            await api.patch(f"/topics/t/event?message_id={quote(name, safe='')}", at=2**41 + n)
+            found = await api.get("/topics/t/event", message_id=name)
+            assert (found["message_id"], found["schedule_ts"]) == (name, 2**41 + n)
+            await api.delete("/topics/t/event", message_id=name)
+            assert sorted(ids(await api.pages("/topics/t/events"))) == sorted(names[n + 1 :])
+
+
+async def test_ids_and_keys_are_read_as_in_an_event_file(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        for number in (0, 1234567890123456789012):
+            event = {"payload": "", "at": 2**41}
+            stored = await api.post("/topics/t/events", id=number, key=number, **event)
+            again = await api.post(
+                "/topics/t/events", message_id=f"{number}", key=f"{number}", **event
+            )
+            assert (stored["message_id"], again["duplicate"]) == (str(number), True)
+            assert await api.get("/topics/t/count", key=f"00{number}") == {"count": 0}
+            assert (await api.post("/topics/t/cancel", key=number))["count"] == 1

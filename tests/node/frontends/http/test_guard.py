@@ -61,3 +61,16 @@ async def test_a_forwarded_certificate_name_needs_the_secret(signed, known, name
     value = forwarded.describe_client(Credentials(certificate_name="app"), signed)
     app = forwarded.with_forwarded_client(show_certificate, lambda: known)
     assert (await get(app, {forwarded.HEADER: value})).json() == name
+
+
+async def test_scripts_load_through_a_proxy_that_changes_the_host_but_data_does_not():
+    guard = Guard(show_certificate, Config(), lambda _host: False)
+    async with httpx.AsyncClient(
+        transport=httpx.ASGITransport(guard),
+        base_url="http://localhost:8080",
+        headers={"origin": "http://proxy.example"},
+    ) as client:
+        assert (await client.get("/static/app.js")).status_code == 200
+        refusal = await client.post("/api/v1/topics/t/events")
+        assert refusal.status_code == 403
+        assert "$http_host" in refusal.json()["detail"]

@@ -9,7 +9,7 @@ from typing import Any, Final, TypeVar, get_type_hints
 import msgspec
 
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.unreadable import UNREADABLE
+from chronosdb.wire.unreadable import UNREADABLE, json_problem
 
 PREFIX: Final = "/api/v1"
 _PAYLOAD_HINT: Final = "; to publish any JSON value, use the field json"
@@ -60,7 +60,8 @@ class Endpoint:
                     arguments[name] = self._decoders[name].decode(raw)
                 except UNREADABLE as error:
                     hint = _PAYLOAD_HINT if str(error).endswith(".payload`") else ""
-                    raise InvalidArgument(f"invalid {name}: {error}{hint}") from None
+                    problem = json_problem(error, raw)
+                    raise InvalidArgument(f"invalid {name}: {problem}{hint}") from None
             elif raw != b"{}":  # Ignoring an option such as dry_run could do harm.
                 raise InvalidArgument(f"this request takes no {name}; see {PREFIX}/openapi.json")
         return arguments

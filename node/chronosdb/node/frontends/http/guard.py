@@ -79,13 +79,17 @@ class Guard:
                 f"the Host header {quoted(host)} does not name this node; if it should, add the"
                 " name to the setting http_hosts",
             )
+        if scope["raw_path"].startswith(b"/static/"):
+            # These files hold no data. Browsers send an Origin for scripts, without which the page
+            # could not show the refusal below.
+            return
         # A proxy may have terminated TLS, so an https origin also matches a plaintext request.
         if origin not in {"", f"{scope['scheme']}://{host}", f"https://{host}"}:
             raise HttpError(
                 403,
                 "foreign_origin",
                 f"a page from {quoted(origin)} may not call {quoted(host)}; a reverse proxy must"
-                " pass the Host header on unchanged",
+                " pass the Host header on unchanged (nginx: proxy_set_header Host $http_host)",
             )
 
     def _is_own(self, authority: str) -> bool:

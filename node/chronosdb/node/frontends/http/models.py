@@ -59,12 +59,12 @@ Headers: TypeAlias = dict[str, str | int | float | bool | Binary | None]
 class Keyed(Input, kw_only=True):
     """An optional routing key, as text or in base64."""
 
-    key: str | None = None
+    key: str | int | None = None
     key_base64: bytes | None = None
 
     def raw_key(self) -> bytes | None:
         """Return the validated key."""
-        key = one_of(key=self.key, key_base64=self.key_base64)
+        key = one_of(key=as_text(self.key), key_base64=self.key_base64)
         return None if key is None else check_key(key)
 
 
@@ -159,6 +159,11 @@ def one_of(**fields: Any) -> Any:
     if len(given) > 1:
         raise InvalidArgument(f"give only one of {' and '.join(given)}")
     return fields[given[0]] if given else None
+
+
+def as_text(value: str | int | None) -> str | None:
+    """Return an id or key as text. An integer stands for its digits, as in an event file."""
+    return None if value is None else str(value)
 
 
 def time_ms(name: str, time: Time | None, now_ms: int, *, bound: bool = False) -> int | None:

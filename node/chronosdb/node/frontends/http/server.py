@@ -149,6 +149,8 @@ class _Connection(TCPServer):
     Hypercorn propagates unexpected errors from a request, which would stop the whole node.
     """
 
+    _input_ended = False
+
     async def run(self) -> None:
         descriptor = cast("trio.SocketStream", self.stream).socket.fileno()
         if open_files.is_reserved(descriptor, monitoring=True):
@@ -172,6 +174,16 @@ class _Connection(TCPServer):
             self.stream = cast("Any", _HypercornStream(stream, transport, encrypted=encrypted))
             self.state = {**self.state, "certificate_name": stream.certificate_name()}
             await super().run()
+
+    async def _read_data(self) -> None:
+        """Read until the client closes. Hypercorn would then keep the socket until it idles out."""
+        await super()._read_data()
+        self._input_ended = True
+        await self.idle_task.stop()
+
+    async def _idle_timeout(self) -> None:
+        if not self._input_ended:
+            await super()._idle_timeout()
 
     async def protocol_send(self, event: Event) -> None:
         """Send response data with a timeout, so that a stalled client cannot block shutdown.
@@ -207,6 +219,7 @@ async def serve(
     app: App,
     address: str,
     tls: Acceptor | None = None,
+    idle_timeout_ms: int | None = None,
     task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` until cancelled, reporting the bound URLs through `task_status`.
@@ -216,6 +229,8 @@ async def serve(
     """
     config = _Config()
     config.tls = tls
+    if idle_timeout_ms is not None:
+        config.keep_alive_timeout = idle_timeout_ms / 1000
     # Bind here so that addresses are interpreted as for the node's other ports.
     listeners = await open_listeners(*split_address(address))
     config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]

@@ -40,7 +40,6 @@ from chronosdb.wire.errors import (
     InvalidArgument,
     LeaseLost,
 )
-from chronosdb.wire.messages.base import Reason
 from chronosdb.wire.text import quoted
 
 routes: Final = Routes("Consuming")
@@ -86,7 +85,7 @@ class Nack(Receipts):
     """Failed deliveries. `delay` replaces the topic's backoff; `dead_letter` ends the retries."""
 
     delay: Duration | None = None
-    reason: Reason = ""
+    reason: str = ""
     dead_letter: bool = False
 
 
@@ -132,7 +131,8 @@ async def nack(call: Call, topic: Name, group: Name, body: Nack) -> None:
     """Report failed deliveries, so that the events are retried or become dead letters."""
     ms = None if body.delay is None else span_ms("delay", body.delay, limits.MAX_DELAY_MS)
     verdict: Verdict = "dead_letter" if body.dead_letter else "nack"
-    await _settle(call, topic, group, body, verdict, ms=ms, reason=body.reason)
+    reason = body.reason[: limits.MAX_REASON_CHARS]
+    await _settle(call, topic, group, body, verdict, ms=ms, reason=reason)
 
 
 @routes.post(GROUP + "/extend")

@@ -39,6 +39,8 @@ from chronosdb.wire.text import quoted
 routes: Final = Routes("Events")
 
 _EVENT: Final = "/topics/{topic}/events/{message_id:path}"
+#: URL parsers and proxies rewrite paths that hold "//" or "..", but leave a query alone.
+_EVENT_BY_QUERY: Final = "/topics/{topic}/event"
 #: If partitions report different outcomes for one id, the first of these is the result.
 _OUTCOMES: Final = ("rescheduled", "cancelled", "already_fired", "not_found")
 
@@ -47,6 +49,18 @@ class Lookup(Keyed):
     """The event's key, if known, and the amount of payload wanted."""
 
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
+
+
+class Target(Keyed, kw_only=True):
+    """An event's id, and its key if known."""
+
+    message_id: MessageId
+
+
+class TargetLookup(Lookup, kw_only=True):
+    """An event's id, its key if known, and the amount of payload wanted."""
+
+    message_id: MessageId
 
 
 class NewTime(Input):
@@ -93,6 +107,26 @@ async def reschedule_event(
     """Change a pending event's due time. The status is 409 if it has fired or was cancelled."""
     due = new_due_ms(body.at, body.after, call.now_ms())
     return await _change(call, topic, message_id, query.raw_key(), NOW if due is None else due)
+
+
+@routes.get(_EVENT_BY_QUERY)
+async def get_event_by_query(call: Call, topic: Name, query: TargetLookup) -> Event:
+    """Get an event and its state. Any id is safe in the query."""
+    return await get_event(call, topic, query.message_id, query)
+
+
+@routes.delete(_EVENT_BY_QUERY)
+async def cancel_event_by_query(call: Call, topic: Name, query: Target) -> Changed:
+    """Cancel a pending event. Any id is safe in the query."""
+    return await cancel_event(call, topic, query.message_id, query)
+
+
+@routes.patch(_EVENT_BY_QUERY)
+async def reschedule_event_by_query(
+    call: Call, topic: Name, query: Target, body: NewTime
+) -> Changed:
+    """Change a pending event's due time. Any id is safe in the query."""
+    return await reschedule_event(call, topic, query.message_id, query, body)
 
 
 def new_due_ms(at: Time | None, after: Duration | None, now_ms: int) -> int | None:

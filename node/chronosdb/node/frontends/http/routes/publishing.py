@@ -24,6 +24,7 @@ from chronosdb.node.frontends.http.models import (
     NewContent,
     Output,
     Time,
+    as_text,
     due_ms,
     one_of,
     time_ms,
@@ -48,7 +49,8 @@ _EVENTS_PER_TURN: Final = 128
 class NewEvent(NewContent):
     """An event with one of `payload`, `payload_base64` and `json`. By default it is due now."""
 
-    message_id: MessageId | None = None
+    message_id: MessageId | int | None = None
+    id: MessageId | int | None = None
     at: Time | None = None
     after: Duration | None = None
     expires_at: Time | None = None
@@ -119,7 +121,8 @@ def _new_ids(call: Call, count: int) -> list[str]:
 
 
 def _row(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> Row:
-    if options.replace and event.message_id is None:
+    message_id = as_text(one_of(message_id=event.message_id, id=event.id))
+    if options.replace and message_id is None:
         raise InvalidArgument("replace needs the message_id of the event to replace")
     due = due_ms(event.at, event.after, now_ms)
     one_of(expires_at=event.expires_at, expires_after=event.expires_after)
@@ -127,7 +130,7 @@ def _row(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> 
     if expires is None:
         expires = expiry_time(None, event.expires_after, due, lambda: now_ms)
     return Row(
-        check_message_id(event.message_id or new_id),
+        check_message_id(message_id or new_id),
         NOW if due is None else due,
         event.raw_key() or b"",
         event.raw_meta(),

@@ -2,34 +2,39 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta, Struct, field
 
+from chronosdb.client.arguments import check_reset, check_settings
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     Input,
     Name,
+    one_of,
 )
 from chronosdb.wire import limits
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import InvalidArgument
 
 routes: Final = Routes("Topics")
+
+_Setting: TypeAlias = m.Millis | Annotated[str, Meta(max_length=128)]
 
 
 class NewTopic(Input):
     """A topic's partition count, and settings such as `max_attempts` or `retention_ms`."""
 
     partitions: Annotated[int, Meta(ge=1, le=limits.MAX_PARTITIONS_PER_TOPIC)] = 1
-    settings: Annotated[dict[Name, m.Millis], Meta(max_length=64)] = field(default_factory=dict)
+    settings: Annotated[dict[Name, _Setting], Meta(max_length=64)] = field(default_factory=dict)
 
 
 class TopicChange(Input):
     """The settings to change. Null restores a setting's default."""
 
-    settings: Annotated[dict[Name, m.Millis | None], Meta(max_length=64)]
+    settings: Annotated[dict[Name, _Setting | None], Meta(max_length=64)]
 
 
 class Partitions(Struct):
@@ -47,8 +52,8 @@ async def list_topics(call: Call) -> m.TopicsReply:
 @routes.put("/topics/{topic}")
 async def create_topic(call: Call, topic: Name, body: NewTopic) -> m.TopicInfo:
     """Create a topic, or confirm that an identical one exists."""
-    reply = await call.retry(call.session.create_topic, topic, body.partitions, body.settings)
-    return reply.topic
+    settings = _numbers(body.settings)
+    return (await call.retry(call.session.create_topic, topic, body.partitions, settings)).topic
 
 
 @routes.get("/topics/{topic}")
@@ -61,8 +66,8 @@ async def get_topic(call: Call, topic: Name) -> m.TopicInfo:
 async def update_topic(call: Call, topic: Name, body: TopicChange) -> m.TopicInfo:
     """Change some settings of a topic."""
     settings = {name: value for name, value in body.settings.items() if value is not None}
-    reset = sorted(body.settings.keys() - settings.keys())
-    return (await call.retry(call.session.update_topic, topic, settings, reset)).topic
+    reset = check_reset(sorted(body.settings.keys() - settings.keys()))
+    return (await call.retry(call.session.update_topic, topic, _numbers(settings), reset)).topic
 
 
 @routes.delete("/topics/{topic}")
@@ -76,3 +81,12 @@ async def list_partitions(call: Call, topic: Name) -> Partitions:
     """List the leader and replicas of each partition."""
     await call.partitions(Action.DESCRIBE, topic)
     return Partitions((await call.session.describe_cluster(topic)).topic)
+
+
+def _numbers(settings: dict[str, _Setting]) -> dict[str, int]:
+    others = {name: value for name, value in settings.items() if name != "retention"}
+    retention = settings.get("retention")
+    if isinstance(retention, int):
+        raise InvalidArgument('retention needs a unit, as in "7d"; or give retention_ms')
+    one_of(retention=retention, retention_ms=settings.get("retention_ms"))
+    return check_settings(others, retention)

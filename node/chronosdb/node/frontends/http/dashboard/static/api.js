@@ -30,10 +30,7 @@ export function query(values = {}) {
 export function path(parts, ...values) {
   // Browsers resolve these segments even when they are encoded.
   if (values.some((value) => [".", "..", "", undefined].includes(value))) {
-    throw new ApiError(
-      400,
-      'A name or id in a URL cannot be empty, "." or "..". Use the chronos command.',
-    );
+    throw new ApiError(400, 'A name cannot be empty, "." or "..".');
   }
   return String.raw(parts, ...values.map(encodeURIComponent));
 }

@@ -94,7 +94,8 @@ async function findById({ topics }, params) {
     params.topic ? [params.topic] : topics.map(({ name }) => name),
     async (topic) => {
       try {
-        const event = await get(path`/topics/${topic}/events/${params.q}`, {
+        const event = await get(path`/topics/${topic}/event`, {
+          message_id: params.q,
           max_payload: PREVIEW_BYTES,
         });
         return card(topic, null, eventTable(topic, [event]));
@@ -185,7 +186,7 @@ const eventTable = (topic, rows) =>
 export async function event(params) {
   const { topic, id } = params;
   const found = await fetchEvent(topic, params);
-  const target = path`/topics/${topic}/events/${id}` + query(keyOf(found));
+  const target = path`/topics/${topic}/event` + query({ message_id: id, ...keyOf(found) });
   const tools = actions(
     "",
     { subject: `${id} in ${topic}` },
@@ -210,7 +211,11 @@ export async function event(params) {
 }
 
 export const fetchEvent = (topic, params) =>
-  get(path`/topics/${topic}/events/${params.id}`, { ...keyOf(params), max_payload: PAYLOAD_BYTES });
+  get(path`/topics/${topic}/event`, {
+    message_id: params.id,
+    ...keyOf(params),
+    max_payload: PAYLOAD_BYTES,
+  });
 
 export const keyLink = (topic, event) =>
   event.key
