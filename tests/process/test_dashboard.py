@@ -19,6 +19,7 @@ from tests.support.secured import ADMIN_TOKEN
 from tests.support.soak import soak
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser")
+FLAGS = ["--disable-gpu", "--disable-quic", "--disable-sync"]
 HOUR_MS = 3_600_000
 MARKUP = "<img src=x onerror=alert(1)></td><script>alert(2)</script>\"'&amp;%2F?#"
 
@@ -33,8 +34,7 @@ def browser():
     from playwright.sync_api import sync_playwright  # noqa: PLC0415 - slow to import
 
     with sync_playwright() as playwright:
-        flags = ["--disable-gpu", "--disable-quic", "--disable-sync"]
-        yield playwright.chromium.launch(executable_path=CHROMIUM, args=flags)
+        yield playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS)
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ from typing import Any, Final, get_args, get_origin
 import msgspec
 
 from chronosdb.node.frontends.http.endpoint import Endpoint
+from chronosdb.node.frontends.http.fields import CHOICES, DESCRIPTIONS
 from chronosdb.node.frontends.http.models import Output, public_fields
 from chronosdb.node.frontends.http.problems import PROBLEM_JSON, ProblemDetails
 
@@ -48,12 +49,48 @@ class _Schemas:
             [kind], ref_template="#/components/schemas/{name}"
         )
         for name, component in named.items():
+            _document_fields(name, component)
             known = self.components.setdefault(name, component)
             assert known == component, f"two types are called {name}"
         return schema
 
     def content(self, kind: Any, media_type: str = _JSON) -> dict[str, Any]:
         return {"content": {media_type: {"schema": self.of(kind)}}}
+
+    def body(self, kind: Any) -> dict[str, Any]:
+        """Return the content of a request. A type with defaults is written out in place.
+
+        openapi-typescript makes a field with a default required, except within a request body.
+        """
+        schema = self.of(kind)
+        if any("default" in f for f in self.components[kind.__name__]["properties"].values()):
+            schema = self.components.pop(kind.__name__)
+        return {"content": {_JSON: {"schema": schema}}}
+
+
+def _document_fields(owner: str, schema: dict[str, Any]) -> None:
+    """Add descriptions and choices to a struct's fields, and drop defaults that say nothing."""
+    is_input = schema.get("additionalProperties") is False
+    schema["description"] = inspect.cleandoc(schema.get("description", ""))
+    for name, field in schema["properties"].items():
+        options = field.get("anyOf", [field])
+        if description := _description(owner, name, field):
+            field["description"] = description
+        if "default" in field and (not is_input or field["default"] in (None, {})):
+            del field["default"]
+            if not is_input:  # A response has all its fields.
+                schema.setdefault("required", []).append(name)
+        if not is_input and (choices := CHOICES.get(f"{owner}.{name}", CHOICES.get(name))):
+            next(one for one in options if one["type"] == "string")["enum"] = list(choices)
+        if field.get("type") == "object":  # Generators would take it for an empty object.
+            field.setdefault("additionalProperties", True)
+
+
+def _description(owner: str, name: str, schema: dict[str, Any]) -> str:
+    """Return what a field means, followed by what its type says about the format."""
+    meaning = DESCRIPTIONS.get(f"{owner}.{name}", DESCRIPTIONS.get(name))
+    formats = (one.get("description") for one in (schema, *schema.get("anyOf", ())))
+    return " ".join(filter(None, (meaning, *formats)))
 
 
 def _operation(endpoint: Endpoint, schemas: _Schemas) -> dict[str, Any]:
@@ -75,13 +112,15 @@ def _operation(endpoint: Endpoint, schemas: _Schemas) -> dict[str, Any]:
     for name, kind in endpoint.parameters.items():
         if name == "body":
             required = any(field.required for field in msgspec.structs.fields(kind))
-            operation["requestBody"] = {"required": required, **schemas.content(kind)}
+            operation["requestBody"] = {"required": required, **schemas.body(kind)}
         elif name == "query":
             parameters += [_query_parameter(f, schemas) for f in msgspec.structs.fields(kind)]
         else:
             parameters.append(
                 {"name": name, "in": "path", "required": True, "schema": schemas.of(kind)}
             )
+    for parameter in parameters:
+        parameter["description"] = _description("", parameter["name"], parameter["schema"])
     return operation
 
 

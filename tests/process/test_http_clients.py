@@ -1,0 +1,153 @@
+"""The examples of the HTTP guide: shell lines, generated TypeScript, and nginx under a sub-path."""
+
+import json
+import os
+import re
+import shutil
+from contextlib import asynccontextmanager
+from functools import partial
+from urllib.parse import quote
+
+import httpx
+import pytest
+import trio
+
+from tests.process.test_dashboard import CHROMIUM, FLAGS, act
+from tests.process.test_http_api import ROOT, client, serving, until
+
+TYPESCRIPT = ROOT / "tests/process/typescript"
+MODULES = TYPESCRIPT / "node_modules"
+NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
+NGINX_CONF = """
+daemon off; master_process off; pid nginx.pid; events {}
+http {
+    access_log off;
+    client_body_temp_path tmp; proxy_temp_path tmp; fastcgi_temp_path tmp;
+    uwsgi_temp_path tmp; scgi_temp_path tmp;
+    server { listen 127.0.0.1:%d; %s }
+}
+"""
+pytestmark = pytest.mark.slow
+
+
+def needs(tool, reason):
+    return pytest.mark.skipif(
+        not tool and "CHRONOSDB_TEST_HTTP_TOOLS" not in os.environ, reason=reason
+    )
+
+
+def block(document, language, containing):
+    text = (ROOT / document).read_text()
+    blocks = re.findall(rf"^```{language}\n(.*?)^```", text, re.MULTILINE | re.DOTALL)
+    return next(one for one in blocks if containing in one)
+
+
+async def run(*command, **options):
+    done = await trio.run_process(command, capture_stdout=True, check=False, **options)
+    assert done.returncode == 0, done.stdout.decode()
+    return done.stdout.decode()
+
+
+@needs(shutil.which("curl"), "curl is not installed")
+async def test_the_shell_examples_combine(tmp_path):
+    script = block("README.md", "sh", "curl -X PUT") + block("docs/http.md", "sh", "api()")
+    assert not re.search(r"\bpath=", script)  # zsh ties this variable to PATH.
+    async with serving(tmp_path, 1) as node:
+        script = script.replace("localhost:8080", node.http)
+        said = await run("sh", "-c", script, env={"PATH": os.environ["PATH"]})
+    *replies, placeholder = map(json.loads, said.splitlines())
+    assert [reply for reply in replies if "detail" in reply] == []
+    assert replies[-1]["events"][0]["payload"] == '{"order":7}'
+    assert "not a receipt" in placeholder["detail"]
+
+
+@needs(MODULES.exists(), "needs `npm install --no-package-lock --prefix tests/process/typescript`")
+async def test_a_generated_typescript_client_compiles_and_runs_a_worker(tmp_path):
+    project = tmp_path / "project"
+    project.mkdir()
+    (project / "node_modules").symlink_to(MODULES)
+    for source in ("package.json", "program.ts", ROOT / "docs/examples/worker.ts"):
+        shutil.copy(TYPESCRIPT / source, project)
+    tool = partial(run, cwd=project, env={"PATH": os.environ["PATH"]})
+    async with serving(tmp_path, 1) as node, client(node.http) as http:
+        (project / "openapi.json").write_bytes((await http.get("/openapi.json")).content)
+        await tool(MODULES / ".bin/openapi-typescript", "openapi.json", "-o", "chronos.ts")
+        options = ("--strict", "--module", "nodenext", "--target", "es2022", "--skipLibCheck")
+        await tool(MODULES / ".bin/tsc", *options, "program.ts")
+        with trio.fail_after(60):
+            said = await tool("node", "program.js", f"http://{node.http}")
+        handled = ["1/1", "2/1", "2/2"]
+        expected = {"state": "cancelled", "count": 0, "refused": True, "handled": handled}
+        assert json.loads(said) == expected
+        page = await until(http, "/topics/mail/dead-letters", lambda page: page["dead_letters"])
+        assert page["dead_letters"][0]["failure"]["reason"].startswith("Error: no recipient")
+
+
+@asynccontextmanager
+async def nginx(directory, locations):
+    """Run nginx on a free port, and yield its URL."""
+    with trio.socket.socket() as probe:
+        await probe.bind(("127.0.0.1", 0))
+        port = probe.getsockname()[1]
+    (directory / "nginx.conf").write_text(NGINX_CONF % (port, locations))
+    command = [NGINX, "-p", directory, "-c", "nginx.conf", "-e", "stderr"]
+    async with trio.open_nursery() as nursery:
+        await nursery.start(trio.run_process, command)
+        with trio.fail_after(30):
+            while not (directory / "nginx.pid").exists():  # noqa: ASYNC110 - written once it listens
+                await trio.sleep(0.02)
+        yield f"http://localhost:{port}"
+        nursery.cancel_scope.cancel()
+
+
+def documented_location(node):
+    return block("docs/http.md", "nginx", "/chronos/").replace("127.0.0.1:8080", node.http)
+
+
+@needs(NGINX, "nginx is not installed: apt-get install nginx")
+async def test_the_nginx_snippet_serves_the_api_under_a_sub_path(tmp_path):
+    names = ["gid://shop/Order/1", "gid:/shop/Order/1", "a?b=%2F#ü"]
+    async with (
+        serving(tmp_path, 1) as node,
+        nginx(tmp_path, documented_location(node)) as url,
+        httpx.AsyncClient(
+            base_url=f"{url}/chronos", headers={"origin": url}, trust_env=False, timeout=40
+        ) as http,
+    ):
+        assert (await http.get(f"{url}/chronos")).headers["location"] == f"{url}/chronos/"
+        assert "static/app.js" in (await http.get("/")).text
+        assert (await http.get("/static/app.js")).status_code == 200
+        await http.put("/api/v1/topics/t")
+        events = [{"id": name, "payload": "x" * 500_000, "after": "1h"} for name in [*names, ".."]]
+        assert (await http.post("/api/v1/topics/t/batch", json={"events": events})).is_success
+        for name in names:
+            reply = await http.delete(f"/api/v1/topics/t/events/{quote(name, safe='')}")
+            assert reply.json() == {"message_id": name, "outcome": "cancelled"}
+        assert (await http.delete("/api/v1/topics/t/event?message_id=..")).is_success
+        assert (await http.get("/api/v1/topics/t/count")).json() == {"count": 0}
+
+
+def cancel_in_the_dashboard(outcomes, message_id):
+    """Cancel an event through the dashboard at each URL, and wait for the text that it maps to."""
+    from playwright.sync_api import sync_playwright  # noqa: PLC0415 - slow to import
+
+    with sync_playwright() as playwright:
+        page = playwright.chromium.launch(executable_path=CHROMIUM, args=FLAGS).new_page()
+        for url, outcome in outcomes.items():
+            page.goto(f"{url}#/event?topic=t&id={quote(message_id, safe='')}")
+            act(page, "Cancel event", "Cancel 1 event?", outcome)
+
+
+@pytest.mark.soak
+@needs(NGINX and CHROMIUM, "needs nginx and Chromium: apt-get install nginx chromium")
+async def test_the_dashboard_works_behind_the_snippet_and_explains_a_wrong_one(tmp_path):
+    async with serving(tmp_path, 1) as node, client(node.http) as http:
+        await http.put("/topics/t")
+        events = [{"id": name, "payload": "", "after": "1h"} for name in ("a://b", "a:/b")]
+        await http.post("/topics/t/batch", json={"events": events})
+        wrong = f"location /wrong/ {{ proxy_pass http://{node.http}/; }}"
+        async with nginx(tmp_path, documented_location(node) + wrong) as url:
+            outcomes = {f"{url}/wrong/": "$http_host", f"{url}/chronos/": "Cancelled 1 event"}
+            await trio.to_thread.run_sync(cancel_in_the_dashboard, outcomes, "a://b")
+        [left] = (await http.get("/topics/t/events")).json()["events"]
+        assert left["message_id"] == "a:/b"
