@@ -134,7 +134,7 @@ def test_a_missing_schedule_is_not_found(machine, command):
 
 
 def test_schedules_are_bounded_in_number_and_in_bytes(machine, monkeypatch):
-    monkeypatch.setattr(limits, "SCHEDULES_MAX", 2)
+    monkeypatch.setattr(limits, "SCHEDULES_MAX_V1", 2)
     monkeypatch.setattr(limits, "SCHEDULE_BYTES_TOTAL_MAX", 20)
     machine.put("a", definition=bytes(10))
     machine.put("b", definition=bytes(9))
@@ -174,6 +174,16 @@ def test_an_image_from_before_schedules_is_read():
 def test_a_draft_is_in_a_snapshot_only_at_its_feature_level(machine, level, columns):
     machine.do(PutClusterSettings({LEVEL_SETTING: level}))
     machine.put(paused=True)
-    [row] = Schedules.from_view(machine.schedules).to_plain()
+    [row] = Schedules(machine.schedules).to_plain()
     assert (len(row), machine.schedules["s"].draft) == (columns, level == 2)
     assert Schedules.from_plain([row]).view == machine.schedules
+
+
+def test_the_limit_rises_with_the_feature_level(machine, monkeypatch):
+    monkeypatch.setattr(limits, "SCHEDULES_MAX_V1", 1)
+    monkeypatch.setattr(limits, "SCHEDULES_MAX", 2)
+    machine.put("a")
+    assert "upgrade finalize" in machine.put("b").detail
+    machine.do(PutClusterSettings({"feature_level": 2}))
+    assert machine.put("b").ok
+    assert machine.put("c").status is Status.LIMIT

@@ -64,6 +64,7 @@ from chronosdb.raft.machine.settings import (
     Settings,
     settings_problem,
 )
+from chronosdb.raft.machine.sorted_map import SortedMap
 from chronosdb.raft.machine.view import (
     NO_LEADER,
     ClusterView,
@@ -142,6 +143,7 @@ __all__ = [
     "SetNodeState",
     "SetReplication",
     "Settings",
+    "SortedMap",
     "Status",
     "Storage",
     "StorageCorruptError",

@@ -26,7 +26,9 @@ MEMBER_CHARS_MAX = 128
 #: Every snapshot holds one owner name per partition of every ordered group.
 OWNERS_BYTES_TOTAL_MAX = 64 * 1024 * 1024
 DIRECTORY_ID_CHARS_MAX = 32
-SCHEDULES_MAX = 10_000
+SCHEDULES_MAX = 200_000
+#: The limit below feature level 2.
+SCHEDULES_MAX_V1 = 10_000
 #: An event id (schedule name, generation and time) must fit 128 bytes.
 SCHEDULE_NAME_CHARS_MAX = 80
 #: A 16 KiB payload plus the rest of the definition.

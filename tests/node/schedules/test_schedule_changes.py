@@ -10,6 +10,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.writing.changes import Change
+from chronosdb.node.schedules.schedule import _first_by_cron
 from chronosdb.sched import zones
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound, Overloaded
@@ -213,6 +214,7 @@ async def test_a_schedule_whose_time_zone_was_removed_stops_but_can_be_deleted(
         await one.put("lost", cron="* * * * *", tz="Europe/Uzhgorod")
         await one.put("fine", cron="* * * * *", tz="Europe/Kiev")
         monkeypatch.setattr(zones, "zone_names", lambda: frozenset({"Europe/Kiev"}))
+        _first_by_cron.cache_clear()  # As a new process would begin.
         await one.crash_and_restart(0)
         got = await one.receive_for(2 * MINUTE_MS)
         assert {d.message_id.split("/")[0] for d in got} == {"fine"}

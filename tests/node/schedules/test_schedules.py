@@ -9,6 +9,7 @@ from trio.testing import MockClock
 from chronosdb.node.broker.broker import Broker as NodeBroker
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.schedules import agenda, scheduler
 from chronosdb.node.schedules.schedule import LEAD_MS, Plan
 from chronosdb.node.schedules.scheduler import Scheduler
 from chronosdb.raft import AdvanceSchedules, Command, Result, ScheduleInfo
@@ -189,13 +190,15 @@ async def test_a_restarted_node_yields_between_schedules(
         for number in range(20):
             await one.put(f"s{number}", cron="* * * * *")
         assert len(await one.receive_for(MINUTE_MS)) == 20
+        monkeypatch.setattr(agenda, "STEP", 2)
+        monkeypatch.setattr(scheduler, "STEP", 2)
         monkeypatch.setattr(Plan, "of", planned)
         monkeypatch.setattr(Plan, "wanted", looked)
         trio.lowlevel.add_instrument(steps)
         await one.crash_and_restart(HOUR_MS)
         assert len(await one.receive_for(MINUTE_MS)) >= 20 * 60
         trio.lowlevel.remove_instrument(steps)
-        assert 0 < steps.most <= 2
+        assert 0 < steps.most <= 4
 
 
 async def test_start_is_inclusive_and_end_is_exclusive(clock: MockClock) -> None:

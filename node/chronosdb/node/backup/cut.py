@@ -26,7 +26,7 @@ from typing import Final
 import trio
 
 from chronosdb.client.backup_source import BackupSource
-from chronosdb.raft import ClusterView, TopicInfo
+from chronosdb.raft import ClusterView, SortedMap, TopicInfo
 from chronosdb.raft.offline import decode_view
 from chronosdb.wire.errors import NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
@@ -97,7 +97,7 @@ def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView
         view,
         topics=topics,
         groups={key: group for key, group in view.groups.items() if group.topic in topics},
-        schedules={name: one for name, one in view.schedules.items() if one.topic in topics},
+        schedules=SortedMap((s.name, s) for s in view.schedules.after() if s.topic in topics),
     )
 
 

@@ -32,7 +32,7 @@ Limit: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
 
 
 class PublishOccurrence(Message, frozen=True, array_like=True, tag=200):
-    """Publish one event of a recurring schedule. Only the Raft leader sends it.
+    """Publish events of schedules; one below feature level 2. Only the Raft leader sends it.
 
     Response: `Done`.
     """

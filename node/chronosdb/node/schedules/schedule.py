@@ -7,7 +7,7 @@ of different generations.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from functools import cached_property, lru_cache
 from itertools import takewhile
 from typing import Final, cast
 
@@ -28,32 +28,48 @@ _ROUND_OCCURRENCES: Final = 1_000
 _ROUND_BYTES: Final = 256 * 1024
 _CATCH_UP_MAX_MS: Final = 100 * 366 * 86_400_000
 _ROW_BYTES: Final = 256
+_HOUR_MS: Final = 3_600_000
 
 _decode = msgspec.msgpack.Decoder(m.ScheduleSpec).decode
 encode_spec = msgspec.msgpack.Encoder().encode
 
 
-@dataclass(slots=True)
 class Plan:
-    """A parsed schedule and its publishing progress."""
+    """A decoded schedule and its publishing progress."""
 
-    info: ScheduleInfo
-    spec: m.ScheduleSpec
-    rule: Recurrence
-    catch_up: CatchUp
-    #: The next occurrence to consider, or None. Invariant: all earlier ones were published, or
-    #: skipped by the catch-up policy.
-    next_ms: int | None
-    #: Stored occurrences that cannot be recorded as done until an earlier one is stored too.
-    stored: set[int] = field(default_factory=set)
+    def __init__(self, info: ScheduleInfo, next_ms: int | None = None) -> None:
+        self.info = info
+        self.spec = spec_of(info)
+        self.catch_up = catch_up_of(self.spec)
+        #: The next occurrence to consider, or None. Invariant: all earlier ones were published, or
+        #: skipped by the catch-up policy.
+        self.next_ms = next_ms
 
     @classmethod
     def of(cls, info: ScheduleInfo) -> Plan:
         """Parse a stored schedule; raise InvalidArgument if this release cannot run it."""
-        spec = spec_of(info)
-        rule = rule_of(spec.timetable, info.put_ms)
-        first = next(rule.after(info.done_ms), None)
-        return cls(info, spec, rule, catch_up_of(spec), first)
+        plan = cls(info)
+        plan.next_ms = plan.first_after(info.done_ms)
+        return plan
+
+    @cached_property
+    def rule(self) -> Recurrence:
+        """The recurrence rule."""
+        return rule_of(self.spec.timetable, self.info.put_ms)
+
+    def first_after(self, after_ms: int) -> int | None:
+        """Return the first occurrence after a time. Schedules with one cron rule share the search."""
+        timetable = self.spec.timetable
+        if timetable.cron is None or after_ms < self.info.put_ms:
+            return next(self.rule.after(after_ms), None)
+        first = _first_by_cron(timetable, after_ms - after_ms % _HOUR_MS)
+        return first if first is None or first > after_ms else _first_by_cron(timetable, after_ms)
+
+    @property
+    def wake_ms(self) -> int:
+        """When to publish: halfway through the lead time, so that nearby events share a round."""
+        assert self.next_ms is not None
+        return self.next_ms - LEAD_MS // 2
 
     @property
     def mark(self) -> str:
@@ -63,7 +79,7 @@ class Plan:
     @property
     def limit(self) -> int:
         """The maximum number of this schedule's events to publish in one pass of the scheduler."""
-        row = _ROW_BYTES + len(self.spec.payload) + len(self.spec.meta)
+        row = row_bytes(self.spec.payload, self.spec.meta)
         return max(1, min(_ROUND_OCCURRENCES, _ROUND_BYTES // row))
 
     def is_near(self, now_ms: int) -> bool:
@@ -72,6 +88,10 @@ class Plan:
 
     def wanted(self, now_ms: int) -> Wanted:
         """Return the schedule's occurrences to publish now, up to the limit per scheduler pass."""
+        if self.next_ms is not None and now_ms <= self.next_ms <= now_ms + LEAD_MS:
+            following = self.first_after(self.next_ms)
+            if following is None or following > now_ms + LEAD_MS:
+                return Wanted([self.next_ms], following)
         return wanted(
             self.rule,
             self.catch_up,
@@ -83,9 +103,10 @@ class Plan:
 
     def row(self, occurrence: int) -> Row:
         """Build the event to publish for the scheduled time `occurrence`, as one row of a batch."""
+        jitter = self.spec.timetable.jitter_ms
         return Row(
             message_id=self.message_id(occurrence),
-            due_ms=self.rule.due_ms(self.info.name, occurrence),
+            due_ms=self.rule.due_ms(self.info.name, occurrence) if jitter else occurrence,
             key=self.spec.key or b"",
             meta=self.spec.meta,
             payload=self.spec.payload,
@@ -109,6 +130,16 @@ class Plan:
         open_ms = max(now_ms, self.info.done_ms - LEAD_MS) - self.rule.jitter_ms - 1
         until_ms = max(self.info.done_ms, now_ms + LEAD_MS)
         return list(takewhile(lambda o: o <= until_ms, self.rule.after(open_ms)))
+
+
+@lru_cache(maxsize=16_384)
+def _first_by_cron(timetable: m.Timetable, after_ms: int) -> int | None:
+    return next(rule_of(timetable, 0).after(after_ms), None)
+
+
+def row_bytes(*fields: bytes) -> int:
+    """Return the approximate cost in memory of an event with these fields."""
+    return _ROW_BYTES + sum(map(len, fields))
 
 
 def spec_of(info: ScheduleInfo) -> m.ScheduleSpec:

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from contextlib import suppress
-from functools import partial
+from functools import cache, partial
 from itertools import islice, takewhile
 from typing import Final, TypeAlias, TypeVar, cast, get_args
 
@@ -128,11 +129,12 @@ class Schedules:
         """Return a schedule, or raise NotFound."""
         return self._describe(await self._broker.lookup(partial(self._info, name)))
 
-    def page(self, after: str) -> tuple[list[m.Schedule], bool]:
-        """Return a page of schedules whose names sort after `after`, and whether more follow."""
-        schedules = self._metadata.view.schedules
-        names = sorted(name for name in schedules if name > after)
-        return [self._describe(schedules[name]) for name in names[:_PAGE]], len(names) > _PAGE
+    def page(self, after: str, may_read: Callable[[str], bool]) -> m.SchedulesPage:
+        """Return a page of the schedules with readable topics whose names sort after `after`."""
+        readable = cache(may_read)
+        schedules = (s for s in self._metadata.view.schedules.after(after) if readable(s.topic))
+        page = [self._describe(info) for info in islice(schedules, _PAGE)]
+        return m.SchedulesPage(NO_REQUEST, page, next(schedules, None) is not None)
 
     async def preview(
         self, source: str | m.Timetable, after_ms: int | None, count: int
@@ -157,7 +159,7 @@ class Schedules:
         catch_up_of(spec)
         await self._broker.lookup(partial(self._check_lead, spec))
         await self._check_occurs(name, self._complete(name, spec))
-        async with self.scheduler.change():
+        async with self.scheduler.change(name):
             self._check_topic(name, caller)
             now_ms = self._env.clock.now_ms()
             definition = encode_spec(self._complete(name, spec))
@@ -174,7 +176,7 @@ class Schedules:
                     name, spec.topic, definition, paused, now_ms, caller.user
                 )
             created = (await self._change(command)).created
-            self.scheduler.refresh()
+            await self.scheduler.refresh()
             await self._cancel_replaced(name)
             if paused:
                 await self._cancel_delayed(name, now_ms)
@@ -204,10 +206,12 @@ class Schedules:
 
     def check_max_delay(self, topic: str, max_delay_ms: int) -> None:
         """Raise InvalidArgument if a topic's new `max_delay_ms` is too low for its schedules."""
-        for info in self._metadata.view.schedules.values():
+        if not 0 < max_delay_ms < LEAD_MS + JITTER_MAX_MS:
+            return
+        for info in self._metadata.view.schedules.after():
             if info.topic == topic:
                 lead_ms = LEAD_MS + spec_of(info).timetable.jitter_ms
-                if 0 < max_delay_ms < lead_ms:
+                if max_delay_ms < lead_ms:
                     raise InvalidArgument(
                         f"schedule {info.name!r} publishes up to {lead_ms} ms ahead, more than"
                         f" max_delay_ms={max_delay_ms}: raise the limit, or delete the schedule"
@@ -254,7 +258,8 @@ class Schedules:
             if done_ms > since_ms:
                 mark = f"{name}/{self._info(name).generation}"
                 await self._change(AdvanceSchedules({mark: done_ms}))
-            self._replaced.remove(replaced)
+            with suppress(ValueError):  # Changes of other schedules may have pushed it out.
+                self._replaced.remove(replaced)
             self._delayed.append(replaced)
 
     async def _cancel_delayed(self, name: str, now_ms: int) -> None:
@@ -266,13 +271,14 @@ class Schedules:
             before, since_ms = replaced
             if since_ms + JITTER_MAX_MS > now_ms:
                 await self._cancel_events(before, now_ms)
-            self._delayed.remove(replaced)
+            with suppress(ValueError):
+                self._delayed.remove(replaced)
 
     async def _pause(
         self, request: m.PauseSchedule, caller: ScheduleCaller | None
     ) -> m.ScheduleReply:
         name = request.name
-        async with self.scheduler.change():
+        async with self.scheduler.change(name):
             self._check_topic(name, caller)
             now_ms = self._env.clock.now_ms()
             if request.paused:
@@ -287,13 +293,13 @@ class Schedules:
                     else ResumeOwnedSchedule(name, now_ms, caller.user)
                 )
                 # The pause may have failed to cancel some events.
-                self.scheduler.refresh()
+                await self.scheduler.refresh()
                 await self._cancel_replaced(name)
         self.scheduler.wake()
         return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)))
 
     async def _delete(self, name: str, caller: ScheduleCaller | None) -> m.Done:
-        async with self.scheduler.change():
+        async with self.scheduler.change(name):
             self._check_topic(name, caller)
             # Delete last, so that a retry can still find the events to cancel.
             await self._pause_and_cancel(name, self._env.clock.now_ms())
@@ -390,7 +396,7 @@ class Schedules:
     def _describe(self, info: ScheduleInfo) -> m.Schedule:
         plan = None if info.paused else _plan(info)
         now_ms = self._env.clock.now_ms()
-        next_ms = None if plan is None else next(plan.rule.after(now_ms), None)
+        next_ms = None if plan is None else plan.first_after(now_ms)
         return m.Schedule(
             info.name, spec_of(info), info.paused, info.generation, info.put_ms, next_ms
         )

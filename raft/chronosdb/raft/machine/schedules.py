@@ -6,9 +6,8 @@ defined or resumed it. It is never reused, so work from different generations ca
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import replace
-from types import MappingProxyType
+from dataclasses import fields, replace
+from operator import attrgetter
 from typing import Any, assert_never
 
 from chronosdb.raft import limits
@@ -25,25 +24,25 @@ from chronosdb.raft.machine.commands import (
 from chronosdb.raft.machine.features import FeatureLevel
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
+from chronosdb.raft.machine.sorted_map import SortedMap
 from chronosdb.raft.machine.topics import too_many
 from chronosdb.raft.machine.view import ScheduleInfo
+
+_FIELDS = attrgetter(*(field.name for field in fields(ScheduleInfo)))
 
 
 class Schedules:
     """All schedules by name."""
 
-    def __init__(self) -> None:
-        self._schedules: dict[str, ScheduleInfo] = {}
+    def __init__(self, schedules: SortedMap[ScheduleInfo] | None = None) -> None:
+        self._schedules = schedules or SortedMap()
         #: Invariant: the sum of all definitions' lengths.
-        self._nbytes = 0
-        self._view: Mapping[str, ScheduleInfo] | None = None
+        self._nbytes = sum(len(s.definition) for s in self._schedules.after())
 
     @property
-    def view(self) -> Mapping[str, ScheduleInfo]:
-        """An immutable copy of the schedules, cached until the next change."""
-        if self._view is None:
-            self._view = MappingProxyType(dict(self._schedules))
-        return self._view
+    def view(self) -> SortedMap[ScheduleInfo]:
+        """The schedules, as an immutable object that each change replaces."""
+        return self._schedules
 
     def apply(self, command: ScheduleCommand, index: int, level: int) -> Result:
         """Apply the schedule command at log `index`, under the cluster's feature `level`."""
@@ -64,8 +63,10 @@ class Schedules:
 
     def delete_of_topic(self, topic: str) -> None:
         """Delete all schedules that publish to `topic`."""
-        for name in [s.name for s in self._schedules.values() if s.topic == topic]:
-            self._delete(DeleteSchedule(name))
+        kept = {s.name: s for s in self._schedules.after() if s.topic != topic}
+        if len(kept) < len(self._schedules):
+            self._schedules = SortedMap(kept.items())
+            self._nbytes = sum(len(s.definition) for s in kept.values())
 
     def _put(self, c: PutSchedule, index: int, level: int) -> Result:
         problem = _problem(c)
@@ -74,8 +75,11 @@ class Schedules:
         known = self._schedules.get(c.name)
         if known and known.matches(c.topic, c.definition, paused=c.paused):
             return Result(Status.OK, id=known.generation)
-        if known is None and len(self._schedules) >= limits.SCHEDULES_MAX:
-            return too_many("schedules", limits.SCHEDULES_MAX)
+        what, most = "schedules", limits.SCHEDULES_MAX
+        if level < FeatureLevel.V2:
+            what, most = f"{what} until `chronos cluster upgrade finalize`", limits.SCHEDULES_MAX_V1
+        if known is None and len(self._schedules) >= most:
+            return too_many(what, most)
         grown = self._nbytes + len(c.definition) - (len(known.definition) if known else 0)
         if grown > limits.SCHEDULE_BYTES_TOTAL_MAX:
             return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
@@ -116,11 +120,11 @@ class Schedules:
         return result
 
     def _delete(self, c: DeleteSchedule) -> Result:
-        known = self._schedules.pop(c.name, None)
+        known = self._schedules.get(c.name)
         if known is None:
             return _missing(c.name)
         self._nbytes -= len(known.definition)
-        self._view = None
+        self._schedules = self._schedules.without(c.name)
         return Result(Status.OK, id=known.generation)
 
     def _advance(self, c: AdvanceSchedules) -> Result:
@@ -133,29 +137,18 @@ class Schedules:
         return Result(Status.OK)
 
     def _keep(self, schedule: ScheduleInfo) -> None:
-        self._schedules[schedule.name] = schedule
-        self._view = None
+        self._schedules = self._schedules.with_item(schedule.name, schedule)
 
     def to_plain(self) -> list[Any]:
         """Serialize the schedules for a snapshot (FORMAT.md)."""
         return [
-            [s.name, s.topic, s.definition, s.paused, s.generation, s.put_ms, s.done_ms]
-            + ([s.owner, True] if s.draft else [s.owner] if s.owner else [])
-            for s in self._schedules.values()
+            _FIELDS(s)[: 9 if s.draft else 8 if s.owner else 7] for s in self._schedules.after()
         ]
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Schedules:
         """Load the schedules from a snapshot."""
-        return cls.from_view({row[0]: ScheduleInfo(*row) for row in plain})
-
-    @classmethod
-    def from_view(cls, view: Mapping[str, ScheduleInfo]) -> Schedules:
-        """Rebuild the mutable schedule state from a read-only copy of the metadata."""
-        schedules = cls()
-        schedules._schedules = dict(view)
-        schedules._nbytes = sum(len(s.definition) for s in schedules._schedules.values())
-        return schedules
+        return cls(SortedMap((row[0], ScheduleInfo(*row)) for row in plain))
 
 
 def _problem(c: PutSchedule) -> str | None:

@@ -119,7 +119,7 @@ class ClusterState:
         state._topics = Topics.from_view(view.topics, view.next_topic_id)
         state._groups = Groups.from_view(view.groups)
         state._nodes = Nodes.from_view(view.nodes)
-        state._schedules = Schedules.from_view(view.schedules)
+        state._schedules = Schedules(view.schedules)
         state._voters = Voters(view.voters_base, view.voters)
         state._settings = frozen(view.settings)
         state._accounts = Accounts(view.accounts)

@@ -8,6 +8,7 @@ from enum import StrEnum
 
 from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.settings import Settings
+from chronosdb.raft.machine.sorted_map import SortedMap
 
 #: The leader of a partition that has none.
 NO_LEADER = ""
@@ -160,7 +161,7 @@ class ClusterView:
     nodes: Mapping[str, NodeInfo]
     #: Greater than every topic id ever used.
     next_topic_id: int
-    schedules: Mapping[str, ScheduleInfo]
+    schedules: SortedMap[ScheduleInfo]
     #: The voters since log entry `voters_base`; empty until the first change is applied.
     voters: tuple[str, ...] = ()
     voters_base: int = 0

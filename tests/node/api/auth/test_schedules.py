@@ -8,6 +8,7 @@ from msgspec.structs import replace
 
 from chronosdb.client import AuthError, Overloaded
 from chronosdb.node.api.access import Credentials
+from chronosdb.node.schedules.leadership import GRACE_S
 from tests.node.api.test_authorization import SPEC
 from tests.support.secured import ADMIN_TOKEN, secured_broker, secured_cluster, token_of
 
@@ -38,6 +39,7 @@ async def test_a_schedule_created_meanwhile_cannot_be_changed(autojump_clock, st
         owner = await leader.service.login(Credentials(ADMIN_TOKEN))
         user = await receiver.service.login(Credentials(token))
         paused = change == "resume"
+        await trio.sleep(GRACE_S)
         # Holding the lock queues the creation, and then the user's change behind it.
         async with (
             trio.open_nursery() as nursery,

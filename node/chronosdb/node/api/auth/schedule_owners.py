@@ -14,7 +14,7 @@ from chronosdb.node.api.auth.grants import ADMIN, Grant
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout_messages import ScheduleCaller
 from chronosdb.node.schedules.schedules import Schedules
-from chronosdb.raft import FeatureLevel, ScheduleInfo
+from chronosdb.raft import FeatureLevel, ScheduleInfo, SortedMap
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -56,23 +56,32 @@ class ScheduleOwners:
     async def run(self) -> None:
         """On the Raft leader, stop and pause the schedules of revoked owners, until cancelled."""
         self._schedules.scheduler.is_allowed = self._may_publish
-        directory, allowed = self._accounts.directory, set[tuple[str, str]]()
+        directory, checked = self._accounts.directory, SortedMap[ScheduleInfo]()
         while True:
             await trio.sleep(_CHECK_S)
             if directory is not self._accounts.directory:
-                directory, allowed = self._accounts.directory, set()
-            schedules = self._metadata.view.schedules if self._metadata.is_leader else {}
-            for info in schedules.values():
-                if info.paused or (info.owner, info.topic) in allowed:
-                    continue
-                if self._may_publish(info):
-                    allowed.add((info.owner, info.topic))
-                elif self._metadata.view.schedules.get(info.name) is info:
-                    try:
-                        await self._pause(info)
-                    except ChronosError as error:  # Stop here, or a full disk would log each one.
-                        logger.warning("cannot pause revoked schedule %s: %s", info.name, error)
-                        break
+                directory, checked = self._accounts.directory, SortedMap()
+            schedules = self._metadata.view.schedules
+            if self._metadata.is_leader and await self._pause_revoked(schedules, checked):
+                checked = schedules
+
+    async def _pause_revoked(
+        self, schedules: SortedMap[ScheduleInfo], checked: SortedMap[ScheduleInfo]
+    ) -> bool:
+        """Check the schedules that changed since `checked`; return False if a pause failed."""
+        allowed = set[tuple[str, str]]()
+        for _, info in schedules.changes_since(checked):
+            if info is None or info.paused or (info.owner, info.topic) in allowed:
+                continue
+            if self._may_publish(info):
+                allowed.add((info.owner, info.topic))
+            elif self._metadata.view.schedules.get(info.name) is info:
+                try:
+                    await self._pause(info)
+                except ChronosError as error:  # Stop here, or a full disk would log each one.
+                    logger.warning("cannot pause revoked schedule %s: %s", info.name, error)
+                    return False
+        return True
 
     def _may_publish(self, info: ScheduleInfo) -> bool:
         directory = self._accounts.directory

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import trio
+from functools import partial
 
 from chronosdb.node.api.access import (
     SESSION,
@@ -17,7 +17,6 @@ from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import (
     on_session,
 )
-from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.wire import messages as m
 
 
@@ -65,14 +64,7 @@ class ScheduleOperations(BaseSession):
 
         To get the next page, pass the last schedule name of this page as `after`.
         """
-        while True:
-            page, more = self._backend.schedules.page(after)
-            visible = [s for s in page if self._may(Action.READ, Kind.SCHEDULE, s.spec.topic)]
-            # Clients continue from the last name, so only the final page may be empty.
-            if visible or not more:
-                return m.SchedulesPage(NO_REQUEST, visible, more)
-            after = page[-1].name
-            await trio.lowlevel.checkpoint()
+        return self._backend.schedules.page(after, partial(self._may, Action.READ, Kind.SCHEDULE))
 
     @operation(Action.ADMINISTER, _schedule, m.PauseSchedule, also=_publish_if_resumed)
     async def pause_schedule(self, name: str, *, paused: bool) -> m.Schedule:
