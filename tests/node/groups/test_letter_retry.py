@@ -12,7 +12,7 @@ import trio
 
 from chronosdb.client import Client, Delivery, Event, InvalidArgument, NotFound
 from chronosdb.client.cli.replay import _print
-from chronosdb.node.groups.redrive import Redrive
+from chronosdb.node.groups.dead_letters import DeadLetters
 from chronosdb.node.integrity.republish import Republisher
 from chronosdb.wire import Row, partition_for
 from chronosdb.wire import messages as m
@@ -103,14 +103,14 @@ async def test_events_that_fail_again_during_a_paced_retry_are_retried_once(cloc
 
 
 async def test_an_interrupted_retry_delivers_once(clock, monkeypatch):
-    settle, calls = Redrive.settle, count()
+    settle, calls = DeadLetters._mark, count()
 
-    async def fail_once(self, topic, partition, runs, reason):
+    async def fail_once(self, leader, runs, reason):
         if runs and not next(calls):
             raise Overloaded("interrupted after the copies were stored")
-        await settle(self, topic, partition, runs, reason)
+        await settle(self, leader, runs, reason)
 
-    monkeypatch.setattr(Redrive, "settle", fail_once)
+    monkeypatch.setattr(DeadLetters, "_mark", fail_once)
     async with topic_broker(clock, topic=ONCE) as (node, _), node.library() as db:
         names = await publish(db, 3)
         await read(db, "g", fail=True)

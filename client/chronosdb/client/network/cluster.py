@@ -84,8 +84,7 @@ class Cluster:
         if isinstance(request, m.PartitionRequest):
             partition = Partition(request.topic, request.partition)
         if partition is not None:
-            response: type[R] = request.response
-            return await self.finish(partition, request.numbered, None, response)
+            return await self.finish(partition, request.numbered, None, request.expected())
         return await self._on_any_node(request, lambda connection: connection.call(request))
 
     async def call_each(self, requests: Sequence[m.PartitionRequest[R]]) -> list[R]:
@@ -93,7 +92,7 @@ class Cluster:
         if not requests:
             return []
         addressed = ((Partition(one.topic, one.partition), one.numbered, 1) for one in requests)
-        return await self.call_all(addressed, requests[0].response, IN_FLIGHT)
+        return await self.call_all(addressed, requests[0].expected(), IN_FLIGHT)
 
     async def call_compatible(self, level: int, request: m.Request[R], older: m.Request[R]) -> R:
         """Send a request to any node, or `older` if that node lacks feature level `level`."""

@@ -130,8 +130,7 @@ class Connection:
 
     async def call(self, request: m.Request[R]) -> R:
         """Send a request once, and return its response; see `ResponseFuture.wait`."""
-        response: type[R] = request.response
-        return await self.send_request(request.numbered).wait(response)
+        return await self.send_request(request.numbered).wait(request.expected())
 
     def send_deferred(self, make_request: RequestFactory) -> ResponseFuture:
         """Queue a request that is built only when it is sent, and return its response future."""

@@ -60,6 +60,11 @@ class Call(Message, Generic[Response_co], frozen=True, array_like=True):
             for argument in get_args(base):
                 cls.response = argument
 
+    @classmethod
+    def expected(cls) -> type[Response_co]:
+        """Return `response` with its static type, which a class variable cannot have."""
+        return cls.response
+
 
 class Request(Call[Response_co], frozen=True, array_like=True):
     """Base of a client's requests. Build one with number 0; the connection numbers each attempt."""

@@ -6,8 +6,6 @@ from dataclasses import dataclass
 
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
-from chronosdb.node.api.events import Forwarder
-from chronosdb.node.api.pages import Pages
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.backup.exporter import Exporter
@@ -15,12 +13,13 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.dead_letters import DeadLetters
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
-from chronosdb.node.groups.letter_retry import LetterRetrier
 from chronosdb.node.groups.pull_server import PullServer
 from chronosdb.node.groups.puller import Puller
 from chronosdb.node.health.overview import Overview
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.stats import Stats
 from chronosdb.node.monitoring.timeline import Timelines
@@ -42,14 +41,13 @@ class Backend:
     """The components shared by all sessions of a node. Front ends must not use them directly."""
 
     broker: Broker
-    forwarder: Forwarder
+    metadata: Metadata
     transactions: Transactions
     consumers: Consumers
     groups: GroupAdmin
     coordinator: Coordinator
     offsets: OffsetStore
-    letters: LetterRetrier
-    pages: Pages
+    letters: DeadLetters
     puller: Puller
     pull_server: PullServer
     schedules: Schedules

@@ -7,19 +7,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import TypeAlias, TypeVar
 
-from chronosdb.node.api.access import (
-    Action,
-    Kind,
-    Permission,
-    Policy,
-    Principal,
-    Resource,
-)
+from chronosdb.node.api.access import Action, Kind, Permission, Policy, Principal, Resource
 from chronosdb.node.api.backend import Backend
+from chronosdb.node.broker.router import Routable
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.peers.stateless_messages import PageRequest
 from chronosdb.node.replay.streams import Replays
+from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
@@ -64,6 +59,7 @@ class BaseSession:
         self.forwards = False
         self._backend = backend
         self._broker = backend.broker
+        self._router = backend.broker.router
         self._sink = sink
         #: Invariant: each subscription has joined its group or is about to.
         self._subscriptions: dict[int, Subscription] = {}
@@ -102,8 +98,13 @@ class BaseSession:
             await self._open(topic, index)
         return self._broker.partition(topic, index, expected_count)
 
-    async def _page(self, request: PageRequest, response: type[A]) -> A:
-        return await self._backend.pages.run(request, response, forward=self.forwards)
+    async def _on_leader(self, request: Routable[A]) -> A:
+        """Run a request on its partition. If another node leads that, see `forwards`."""
+        return await self._router.call(request, forward=self.forwards)
+
+    def _require(self, kind: type[m.Message], action: str = "") -> None:
+        """Raise Conflict unless every node can read the records that a kind of request writes."""
+        require_level(self._backend.metadata.view, FeatureLevel(kind.level), action or kind.feature)
 
     def _member(self, subscription: int) -> Subscription:
         member = self._subscriptions.get(subscription)

@@ -8,7 +8,7 @@ from typing import Final
 import numpy as np
 import trio
 
-from chronosdb.node.api.events import Forwarder
+from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.reader import Fired, decode
 from chronosdb.node.partition.writing.produce import OutOfSequence, Sequenced, StaleProducer
@@ -52,7 +52,7 @@ async def first_position(partition: Partition, offset: int, count: int) -> int |
 
 
 async def cancel_elsewhere(
-    forwarder: Forwarder, partition: Partition, partitions: int, effects: Effects
+    router: Router, partition: Partition, partitions: int, effects: Effects
 ) -> None:
     """Apply a batch's cancellations to the topic's other partitions, where that is needed.
 
@@ -69,10 +69,10 @@ async def cancel_elsewhere(
 
     async def cancel(i: int, index: int) -> None:
         if (key := batch.key(i)) is not None:
-            found = await forwarder.get(m.Get(NO_REQUEST, topic, index, batch.message_id(i)))
+            found = await router.call(m.Get(NO_REQUEST, topic, index, batch.message_id(i)))
             if not found.state or EventBatch(found.batch).key(0) != key:
                 return
-        await forwarder.change(m.Change(NO_REQUEST, topic, index, batch.message_id(i), None))
+        await router.call(m.Change(NO_REQUEST, topic, index, batch.message_id(i), None))
 
     async def run() -> None:
         try:

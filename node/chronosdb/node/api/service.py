@@ -18,21 +18,18 @@ from __future__ import annotations
 
 import trio
 
-from chronosdb.node.api.access import (
-    ANONYMOUS,
-    Credentials,
-    LoginRequired,
-    Policy,
-    Principal,
-)
+from chronosdb.node.api import events
+from chronosdb.node.api.access import ANONYMOUS, Credentials, LoginRequired, Policy, Principal
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import Sink
+from chronosdb.node.api.operations import pending
 from chronosdb.node.api.operations.accounts import AccountOperations
 from chronosdb.node.api.operations.cluster import ClusterOperations
 from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
 from chronosdb.node.api.operations.kafka_groups import KafkaGroupOperations
+from chronosdb.node.api.operations.pending import PendingOperations
 from chronosdb.node.api.operations.positions import PositionOperations
 from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
@@ -41,11 +38,13 @@ from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
 from chronosdb.node.api.operations.transactions import TransactionOperations
 from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.replay import page
 from chronosdb.wire import messages as m
 
 
 class Session(
     EventOperations,
+    PendingOperations,
     SubscriptionOperations,
     TransactionOperations,
     ReplayOperations,
@@ -70,6 +69,9 @@ class Service:
         self.requires_login = authenticator is not None
         #: The policy of sessions that have not logged in.
         self.policy = LoginRequired() if self.requires_login else Policy()
+        events.serve(backend.broker.router)
+        pending.serve(backend.broker.router)
+        page.serve(backend.broker)
 
     async def run(self) -> None:
         """Apply revocations to sessions and schedules, and remove idle pullers, until cancelled."""

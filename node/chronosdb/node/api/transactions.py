@@ -17,7 +17,6 @@ from chronosdb.node.broker.router import await_callback_in_time
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, Transaction
-from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.wire import EventBatch, partition_for
@@ -35,10 +34,10 @@ _COPIES_MAX: Final = 100_000
 class Transactions:
     """Commits the transactions that this node receives."""
 
-    def __init__(self, broker: Broker, fanout: Fanout, now_ms: Callable[[], int]) -> None:
+    def __init__(self, broker: Broker, now_ms: Callable[[], int]) -> None:
         self._broker = broker
         self._now_ms = now_ms
-        fanout.serve(ForwardTransact, self._transact_here)
+        broker.router.serve(ForwardTransact, self._transact_here)
 
     async def commit(
         self, leader: Partition, token: bytes, inputs: Inputs, effects: Sequence[m.TopicEffects]
@@ -56,16 +55,9 @@ class Transactions:
         token = blake2b(m.encode((user, transaction_id)), digest_size=16).digest()
         topic = await self._broker.transaction_topic()
         index = partition_for(None, token, topic.partitions)
-        request = ForwardTransact(topic.name, index, token, effects)
-        await self._broker.ensure_open(topic.name, index)
-        if self._broker.router.here(topic.name, index) is None:
-            return await self._broker.router.forward(request, m.Committed)
-        return await self._transact_here("", request)
+        return await self._broker.router.call(ForwardTransact(topic.name, index, token, effects))
 
-    async def _transact_here(self, _peer: str, request: ForwardTransact) -> m.Committed:
-        leader = await self._broker.lookup(
-            partial(self._broker.partition, request.topic, request.partition)
-        )
+    async def _transact_here(self, leader: Partition, request: ForwardTransact) -> m.Committed:
         effects = await self._routed(request.effects)
         commit = partial(leader.commit, Transaction(request.token, effects))
         result: CommitResult = await await_callback_in_time(commit)

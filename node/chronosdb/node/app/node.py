@@ -14,8 +14,6 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
-from chronosdb.node.api.events import Forwarder
-from chronosdb.node.api.pages import Pages
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.transactions import Transactions
@@ -43,12 +41,11 @@ from chronosdb.node.frontends.native.connection import Connection, ConnectionOpt
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.dead_letters import DeadLetters
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
-from chronosdb.node.groups.letter_retry import LetterRetrier
 from chronosdb.node.groups.pull_server import PullServer
 from chronosdb.node.groups.puller import Puller
-from chronosdb.node.groups.redrive import Redrive
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
@@ -310,14 +307,13 @@ class Node:
         accounts = Accounts(metadata, env.clock)
         return Backend(
             broker,
-            Forwarder(broker, metadata, fanout),
-            Transactions(broker, fanout, env.clock.now_ms),
+            metadata,
+            Transactions(broker, env.clock.now_ms),
             consumers,
             GroupAdmin(broker, consumers, coordinator, fanout, env.clock),
             coordinator,
             OffsetStore(broker, metadata, fanout, consumers, coordinator),
-            LetterRetrier(broker, consumers, metadata, fanout),
-            Pages(broker, Redrive(broker, consumers), metadata, fanout),
+            DeadLetters(broker, consumers, metadata),
             Puller(broker, metadata, fanout, env.random),
             PullServer(broker, consumers, fanout),
             schedules,

@@ -71,9 +71,9 @@ class Broker:
         self._nursery: trio.Nursery | None = None
         #: Held while a topic is created or deleted, or its partitions are opened.
         self._changing = KeyedLock[str]()
-        self.router = Router(self, fanout)
+        self.router = Router(self, metadata, fanout)
         self._dead_letters = DeadLetterPublisher(self, self.router)
-        self.relay = Relay(self, self.router, fanout)
+        self.relay = Relay(self, self.router)
         self._stopping = False
         opener.on_dead_letters = self._dead_letters.post
 

@@ -9,11 +9,11 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -31,7 +31,6 @@ from chronosdb.node.partition.writing import failed_effects
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import fanout_messages as f
-from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.node.runtime.locks import KeyedLock
@@ -43,8 +42,6 @@ from chronosdb.wire.messages import LogName
 
 logger = logging.getLogger(__name__)
 
-T = TypeVar("T")
-
 #: A lane that has caught up collects entries for this many times the duration of its last request,
 #: up to a limit, so that they share one fsync of the target.
 _LINGER_FACTOR: Final = 8
@@ -54,16 +51,10 @@ _CONFIRM_S: Final = 0.1
 _RETRY_MIN_S: Final = 0.05
 _RETRY_MAX_S: Final = 1.0
 _WARN_S: Final = 10.0
-#: Concurrent requests to one other node, which serves 512 at a time for all nodes.
-_REQUESTS_PER_NODE: Final = 64
 
 
 class Topics(router.Topics, dead_letters.Topics, Protocol):
     """The part of the broker that the relay uses."""
-
-    async def lookup(self, find: Callable[[], T]) -> T:
-        """Run a metadata lookup, and repeat it on the latest metadata if it raises NotFound."""
-        ...
 
 
 @dataclass(slots=True)
@@ -90,19 +81,17 @@ class _Lane:
 class Relay:
     """Sends the outboxes of the partitions that this node leads, and receives those of others."""
 
-    def __init__(self, topics: Topics, routes: router.Router, fanout: Fanout) -> None:
+    def __init__(self, topics: Topics, routes: router.Router) -> None:
         self._topics = topics
         self._router = routes
-        self._fanout = fanout
         #: Invariant: each has a task, or is in `_unstarted`.
         self._lanes: dict[tuple[Partition, LogName], _Lane] = {}
         self._unstarted: deque[_Lane] = deque()
-        self._limiters: dict[str, trio.CapacityLimiter] = {}
         #: Held by a failing lane, so that a stuck target ties up a single request.
         self._probing = KeyedLock[LogName]()
         self._wake = Signal()
         self._scope = trio.CancelScope()
-        fanout.serve(f.RelayEffects, self._receive)
+        routes.serve(f.RelayEffects, self._receive, router.RELAY)
 
     def watch(self, source: Partition) -> None:
         """Relay a partition's outbox for as long as this node leads the partition."""
@@ -211,18 +200,12 @@ class Relay:
         request = f.RelayEffects(
             source, target, [(at, one.verbs, one.batch) for at, one in entries]
         )
-        await self._topics.ensure_open(topic.name, target.partition)
-        if self._router.here(topic.name, target.partition) is not None:
-            response = await self._receive(self._fanout.me, request)
-        else:
-            leader = self._router.remote_leader(topic.name, target.partition)
-            async with self._limiters.setdefault(leader, trio.CapacityLimiter(_REQUESTS_PER_NODE)):
-                response = await self._fanout.request(leader, request, f.EffectsApplied)
+        response = await self._router.call(request)
         return min(Serial(*response.serial), entries[-1][0])
 
-    async def _receive(self, _peer: str, request: f.RelayEffects) -> f.EffectsApplied:
+    async def _receive(self, partition: Partition, request: f.RelayEffects) -> f.EffectsApplied:
         target = request.target
-        partition = self._topics.partition(self._topic_of(target).name, target.partition)
+        self._topic_of(target)
         entries = [
             (Serial(*at), Entry(target, verbs, batch)) for at, verbs, batch in request.entries
         ]

@@ -1,13 +1,17 @@
-"""Routes requests to a partition's leader: dead letters, schedule events and client requests."""
+"""Runs a request on its partition's leader, which is this node or another."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
-from typing import Final, Protocol, TypeVar, cast
+from math import inf
+from typing import Any, Final, NamedTuple, Protocol, TypeVar, cast
 
 import trio
 
+from chronosdb.node.metadata.feature_gate import require_level
+from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.changes import Change
@@ -15,16 +19,59 @@ from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS, Fanout
 from chronosdb.node.runtime.future import await_callback
-from chronosdb.raft import TopicInfo
+from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded, Timeout
 
-#: The limit of each of the two request classes. A peer serves 512 at a time for all nodes.
-_CONCURRENT_REQUESTS: Final = 64
-
-A = TypeVar("A", bound=m.Message)
+R = TypeVar("R", bound=m.Message)
+R_co = TypeVar("R_co", bound=m.Message, covariant=True)
+Q = TypeVar("Q", bound=m.Call[Any])
 T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Traffic:
+    """A class of requests to other nodes. Each has its own limit, so that none delays another."""
+
+    #: Concurrent requests, in all or to each node. A peer serves 512 at a time for all nodes.
+    limit: int
+    per_node: bool = False
+    timeout_ms: int = RESPONSE_TIMEOUT_MS
+    #: Whether the timeout includes the wait for a free slot.
+    times_queue: bool = False
+
+
+#: Dead letters and the events of schedules.
+INTERNAL: Final = Traffic(64)
+#: Short requests of clients.
+CLIENT: Final = Traffic(64, times_queue=True)
+#: Listings and bulk changes, which can take long.
+SCAN: Final = Traffic(32, timeout_ms=25_000)
+#: Leasing and settling events over HTTP.
+PULL: Final = Traffic(64, per_node=True)
+#: The effects of committed transactions.
+RELAY: Final = Traffic(64, per_node=True)
+
+#: The only requests for a partition that a node below feature level 1 accepts from its peers.
+_BASE_REQUESTS: Final = frozenset({m.Publish, m.Change, f.PublishOccurrence})
+
+
+class Routable(Protocol[R_co]):
+    """A request for one partition, with the class of its response."""
+
+    @property
+    def topic(self) -> str: ...
+    @property
+    def partition(self) -> int: ...
+    @classmethod
+    def expected(cls) -> type[R_co]: ...
+
+
+class _Route(NamedTuple):
+    handler: Callable[[Partition, Any], Awaitable[m.Message]]
+    traffic: Traffic
+    response: type[m.Message]
 
 
 class Topics(Protocol):
@@ -42,18 +89,96 @@ class Topics(Protocol):
         """Open partitions on first use. Raises ChronosError."""
         ...
 
+    async def lookup(self, find: Callable[[], T]) -> T:
+        """Run a metadata lookup, and repeat it on the latest metadata if it raises NotFound."""
+        ...
+
 
 class Router:
-    """Sends each request to the leader of its partition, on this node or another."""
+    """Sends each request to the leader of its partition, on this node or another.
 
-    def __init__(self, topics: Topics, fanout: Fanout) -> None:
+    A request is forwarded at most once. If leadership has moved, it fails with a retryable error.
+    A forwarded request must fit into one peer frame (8 MiB).
+    """
+
+    def __init__(self, topics: Topics, metadata: Metadata, fanout: Fanout) -> None:
         self._topics = topics
+        self._metadata = metadata
         self._fanout = fanout
-        # Separate limits keep client traffic from delaying schedules and dead letters.
-        self._internal = trio.CapacityLimiter(_CONCURRENT_REQUESTS)
-        self._forwarded = trio.CapacityLimiter(_CONCURRENT_REQUESTS)
-        fanout.serve(m.Publish, self._serve_publish)
-        fanout.serve(m.Change, self._serve_change)
+        self._routes: dict[type, _Route] = {}
+        self._limiters: dict[tuple[Traffic, str], trio.CapacityLimiter] = {}
+        self.serve(m.Publish, self._publish, INTERNAL)
+        self.serve(m.Change, _change)
+
+    def serve(
+        self,
+        kind: type[Q],
+        handler: Callable[[Partition, Q], Awaitable[m.Message]],
+        traffic: Traffic = CLIENT,
+        response: type[m.Message] | None = None,
+    ) -> None:
+        """Register the handler that runs requests of a kind on a partition that this node leads.
+
+        `response` is the class of its result, if that is not the one that the request declares.
+        """
+
+        async def from_peer(_peer: str, request: Any) -> m.Message:
+            find = partial(self._topics.partition, *_address(request))
+            return await handler(await self._topics.lookup(find), request)
+
+        self._routes[kind] = _Route(handler, traffic, response or kind.response)
+        self._fanout.serve(kind, from_peer)
+
+    async def call(
+        self, request: Routable[R], traffic: Traffic | None = None, *, forward: bool = True
+    ) -> R:
+        """Run a request on its partition's leader. `traffic` overrides the class of its kind.
+
+        Raises:
+            NotFound: see `here`.
+            NotLeader: another node leads the partition, and `forward` is false.
+            ChronosError: any other failure. The request may or may not have taken effect.
+        """
+        route, address = self._routes[type(request)], _address(request)
+        await self._topics.ensure_open(request.topic, request.partition)
+        partition = (
+            await self._topics.lookup(partial(self.here, *address))
+            if forward
+            else self._topics.partition(*address)
+        )
+        if partition is None:
+            return await self.forward(request, traffic or route.traffic)
+        return cast("R", await route.handler(partition, request))
+
+    async def forward(self, request: Routable[R], traffic: Traffic) -> R:
+        """Send a request to the other node that leads its partition. Raises ChronosError."""
+        message = cast("m.Message", request)
+        if type(message) not in _BASE_REQUESTS:
+            level = max(FeatureLevel(message.level), FeatureLevel.V1)
+            require_level(self._metadata.view, level, "forwarding a request")
+        leader = self._remote_leader(request.topic, request.partition)
+        route = self._routes.get(type(request))
+        response = request.expected() if route is None else cast("type[R]", route.response)
+        return await self.request(leader, message, response, traffic)
+
+    async def request(
+        self, node: str, message: m.Message, response: type[R], traffic: Traffic
+    ) -> R:
+        """Send a request to a node, within the limits of `traffic`; see `Fanout.request`."""
+        key = traffic, node if traffic.per_node else ""
+        if key not in self._limiters:
+            self._limiters[key] = trio.CapacityLimiter(traffic.limit)
+        with trio.move_on_after(traffic.timeout_ms / 1000 if traffic.times_queue else inf):
+            async with self._limiters[key]:
+                return await self._fanout.request(
+                    node, message, response, within_ms=traffic.timeout_ms
+                )
+        raise timeout_error()
+
+    def leader(self, topic: str, index: int) -> str:
+        """Return the name of a partition's leader; see `here` for the errors."""
+        is_local = self.here(topic, index) is not None
+        return self._fanout.me if is_local else self._remote_leader(topic, index)
 
     def here(self, topic: str, index: int, expected_count: int = 0) -> Partition | None:
         """Return the partition if this node leads it, or None if another node does.
@@ -75,13 +200,7 @@ class Router:
         Raises:
             ChronosError: the batch may or may not have been stored.
         """
-        await self._topics.ensure_open(topic, index)
-        partition = self.here(topic, index)
-        if partition is None:
-            message = m.Publish(f.NO_REQUEST, topic, index, batch.blob)
-            await self.request(topic, index, message, m.Published)
-        else:
-            await self.published(partition, batch)
+        await self.call(m.Publish(f.NO_REQUEST, topic, index, batch.blob))
 
     def publish_here(
         self, partition: Partition, batch: EventBatch, outcome: PublishOutcome
@@ -107,55 +226,29 @@ class Router:
         Raises:
             ChronosError: the change may or may not have been applied.
         """
-        partition = self.here(topic, index)
-        if partition is None:
-            message = m.Change(f.NO_REQUEST, topic, index, message_id, due_ms)
-            reply = await self.request(topic, index, message, m.Changed)
-            return cast("Change", reply.outcome)
-        return await await_callback_in_time(partial(partition.change, message_id, due_ms))
+        request = m.Change(f.NO_REQUEST, topic, index, message_id, due_ms)
+        return cast("Change", (await self.call(request, INTERNAL)).outcome)
 
-    async def request(self, topic: str, index: int, message: m.Message, response: type[A]) -> A:
-        """Send an internal request to a partition's remote leader. Raises ChronosError."""
-        leader = self.remote_leader(topic, index)
-        async with self._internal:
-            return await self._fanout.request(leader, message, response)
-
-    async def forward(
-        self,
-        message: f.ForwardPublish
-        | f.ForwardTransact
-        | f.RetryLetters
-        | m.Replace
-        | m.Get
-        | m.Change,
-        response: type[A],
-    ) -> A:
-        """Send a client's request to a remote leader. The timeout includes time spent queued."""
-        leader = self.remote_leader(message.topic, message.partition)
-        with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
-            async with self._forwarded:
-                return await self._fanout.request(leader, message, response)
-        raise timeout_error()
-
-    def remote_leader(self, topic: str, index: int) -> str:
-        """Return the other node that leads a partition. Raises Overloaded if there is none."""
+    def _remote_leader(self, topic: str, index: int) -> str:
         leader = self._topics.topic(topic).leaders[index]
         if leader in {"", self._fanout.me}:
             raise Overloaded(f"partition {index} of topic {topic!r} has no leader now; try again")
         return leader
 
-    async def _serve_publish(self, _peer: str, message: m.Publish) -> m.Published:
+    async def _publish(self, partition: Partition, request: m.Publish) -> m.Published:
         # Skip the publish limits: a dead letter has more headers than the original event.
-        batch = EventBatch(message.batch)
-        await self.published(self._topics.partition(message.topic, message.partition), batch)
+        await self.published(partition, EventBatch(request.batch))
         return m.Published(f.NO_REQUEST, 0)
 
-    async def _serve_change(self, _peer: str, message: m.Change) -> m.Changed:
-        partition = self._topics.partition(message.topic, message.partition, message.partitions)
-        outcome = await await_callback(
-            partial(partition.change, message.message_id, message.due_ms)
-        )
-        return m.Changed(f.NO_REQUEST, outcome)
+
+async def _change(partition: Partition, request: m.Change) -> m.Changed:
+    submit = partial(partition.change, request.message_id, request.due_ms)
+    return m.Changed(f.NO_REQUEST, await await_callback_in_time(submit))
+
+
+def _address(request: Routable[Any]) -> tuple[str, int, int]:
+    """Return a request's topic and partition, and the partition count that it expects or 0."""
+    return request.topic, request.partition, getattr(request, "partitions", 0)
 
 
 async def await_callback_in_time(submit: Callable[[Callable[[T | ChronosError], None]], None]) -> T:

@@ -10,12 +10,13 @@ from __future__ import annotations
 import math
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import PULL
 from chronosdb.node.groups.pull_member import PULL_BYTES
 from chronosdb.node.groups.pull_server import pull_mode
 from chronosdb.node.groups.reports import GroupKey
@@ -29,14 +30,11 @@ from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 
-A = TypeVar("A", bound=m.Message)
-
 #: A wait is renewed this often, which also notices new leaders.
 _WATCH_MS: Final = 1000
 #: The interval for a leader that fails or cannot wait. Every pull waits at least this long, because
 #: a keyed group has to read its keys first.
 _POLL_S: Final = 0.1
-_CONCURRENT_REQUESTS: Final = 64
 
 
 class Puller:
@@ -46,11 +44,11 @@ class Puller:
         self, broker: Broker, metadata: Metadata, fanout: Fanout, random: RandomSource
     ) -> None:
         self._broker = broker
+        self._router = broker.router
         self._metadata = metadata
         self._fanout = fanout
         self._random = random
         self._watching = KeyedLock[GroupKey]()
-        self._limiters: dict[str, trio.CapacityLimiter] = {}
 
     async def pull(self, request: Pull) -> list[m.Deliver]:
         """Lease events as soon as there are any, or return none after `request.wait_ms`."""
@@ -67,11 +65,9 @@ class Puller:
 
     async def settle(self, request: SettleLeases) -> list[Lease]:
         """Send a verdict to the partition's leader; return the leases on which it had no effect."""
-        topic, index, router = request.topic, request.partition, self._broker.router
-        await self._prepare(topic)
-        is_local = router.here(topic, index) is not None
-        leader = self._fanout.me if is_local else router.remote_leader(topic, index)
-        return (await self._request(leader, request, LeasesLost)).leases
+        await self._prepare(request.topic)
+        leader = self._router.leader(request.topic, request.partition)
+        return (await self._router.request(leader, request, LeasesLost, PULL)).leases
 
     async def _wait_and_take(self, request: Pull) -> list[m.Deliver]:
         deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
@@ -113,7 +109,8 @@ class Puller:
             if not limit or sum(len(frame.batch) for frame in frames) >= PULL_BYTES:
                 break
             try:
-                frames += (await self._request(node, replace(request, limit=limit), Pulled)).frames
+                part = replace(request, limit=limit)
+                frames += (await self._router.request(node, part, Pulled, PULL)).frames
             except ChronosError as error:
                 errors.append(error)
                 if len(errors) == len(nodes) or not (error.retryable or frames):
@@ -138,7 +135,3 @@ class Puller:
             for node in leaders:
                 nursery.start_soon(ask, node)
         return ready
-
-    async def _request(self, node: str, request: m.Message, response: type[A]) -> A:
-        async with self._limiters.setdefault(node, trio.CapacityLimiter(_CONCURRENT_REQUESTS)):
-            return await self._fanout.request(node, request, response)

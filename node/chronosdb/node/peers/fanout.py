@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, TypeVar
 
 import trio
 
@@ -90,7 +90,7 @@ class Fanout:
         with trio.move_on_after(within_ms / 1000):
             if node == self.me:
                 return _expected(node, response_type, await self._dispatch(self.me, message))
-            envelope = f.encode(f.RequestEnvelope(within_ms, cast("f.PeerRequest", message)))
+            envelope = f.encode(f.RequestEnvelope(within_ms, message))
             _check_size(envelope)
             try:
                 response = f.decode_response(

@@ -6,12 +6,18 @@ tags start at 200. Only the types in `PeerRequest` and `PeerResponse` are accept
 
 from __future__ import annotations
 
-from typing import Annotated, Final, TypeAlias, TypeVar
+import operator
+from functools import reduce
+from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar, get_args
 
 import msgspec
 from msgspec import Meta, Struct
 
-from chronosdb.node.peers.stateless_messages import StatelessRequest, StatelessResponse
+from chronosdb.node.peers.stateless_messages import (
+    RescheduleWhere,
+    StatelessRequest,
+    StatelessResponse,
+)
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC, MAX_TIME_MS
@@ -31,11 +37,8 @@ GroupStart: TypeAlias = Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | 
 Limit: TypeAlias = Annotated[int, Meta(ge=1, le=60_000)]
 
 
-class PublishOccurrence(Message, frozen=True, array_like=True, tag=200):
-    """Publish events of schedules; one below feature level 2. Only the Raft leader sends it.
-
-    Response: `Done`.
-    """
+class PublishOccurrence(m.Call[m.Done], frozen=True, array_like=True, tag=200):
+    """Publish events of schedules; one below feature level 2. Only the Raft leader sends it."""
 
     topic: Name
     partition: PartitionId
@@ -128,10 +131,10 @@ class GroupEnded(Message, frozen=True, array_like=True, tag=208):
     partitions: list[int]
 
 
-class ForwardPublish(Message, frozen=True, array_like=True, tag=209):
-    """Forward a client's validated events to their partition's leader. Response: `Published`.
+class ForwardPublish(m.Call[m.Published], frozen=True, array_like=True, tag=209):
+    """Forward a client's validated events to their partition's leader.
 
-    Needs feature level 1. The older `Publish` between nodes ignores `acks` and returns no offsets.
+    The older `Publish` between nodes ignores `acks` and returns no offsets.
     """
 
     topic: Name
@@ -176,11 +179,10 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
     calendar: str = ""
 
 
-class RetryLetters(Message, frozen=True, array_like=True, tag=230):
+class RetryLetters(m.Call[m.DeadLettersRetried], frozen=True, array_like=True, tag=230):
     """Retry up to `limit` dead letters in the first page of the [start, stop) range `positions`.
 
-    Without `positions`, only report the range of the partition's open letters. Needs feature level
-    1. Response: `DeadLettersRetried`.
+    Without `positions`, only report the range of the partition's open letters.
     """
 
     topic: Name
@@ -191,8 +193,8 @@ class RetryLetters(Message, frozen=True, array_like=True, tag=230):
     limit: Count = 0
 
 
-class ForwardTransact(Message, frozen=True, array_like=True, tag=235):
-    """Forward an authorized `Transact` to the partition that logs it. Response: `Committed`."""
+class ForwardTransact(m.Call[m.Committed], frozen=True, array_like=True, tag=235):
+    """Forward an authorized `Transact` to the partition that logs it."""
 
     topic: Name
     partition: PartitionId
@@ -200,18 +202,26 @@ class ForwardTransact(Message, frozen=True, array_like=True, tag=235):
     effects: AllEffects
 
 
-class RelayEffects(Message, frozen=True, array_like=True, tag=236):
-    """Apply consecutive outbox entries, each a serial, verbs and a batch. Response: `EffectsApplied`."""
+class EffectsApplied(Message, frozen=True, array_like=True, tag=237):
+    """The serial of the last entry that the target has committed from this source."""
+
+    serial: tuple[int, int, int]
+
+
+class RelayEffects(m.Call[EffectsApplied], frozen=True, array_like=True, tag=236):
+    """Apply consecutive outbox entries, each a serial, verbs and a batch."""
 
     source: bytes
     target: m.LogName
     entries: list[tuple[tuple[int, int, int], bytes, bytes]]
 
+    @property
+    def topic(self) -> str:
+        return self.target.topic
 
-class EffectsApplied(Message, frozen=True, array_like=True, tag=237):
-    """The serial of the last entry that the target has committed from this source."""
-
-    serial: tuple[int, int, int]
+    @property
+    def partition(self) -> int:
+        return self.target.partition
 
 
 class GetKafkaAddress(Message, frozen=True, array_like=True, tag=260):
@@ -289,54 +299,52 @@ class ChangeScheduleAs(Message, frozen=True, array_like=True, tag=280):
     change: m.PutSchedule | m.PauseSchedule | m.DeleteSchedule
 
 
-PeerRequest: TypeAlias = (
-    m.Publish
-    | m.Get  # Needs feature level 1.
-    | m.Replace  # Needs feature level 1.
-    | m.Change
-    | m.DescribeGroup
+#: The requests that are sent to a partition's leader. They declare their responses.
+_ROUTED: Final = (
+    *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
+    *(PublishOccurrence, ForwardPublish, ForwardTransact, RelayEffects, RetryLetters),
+    RescheduleWhere,
+)
+#: The other requests, which are sent to a node by name, and their responses.
+_NodeRequest: TypeAlias = (
+    m.DescribeGroup
     | m.PutSchedule
     | m.PauseSchedule
     | m.DeleteSchedule
     | ChangeScheduleAs  # Needs feature level 1.
-    | PublishOccurrence
     | ListGroupParts
     | LockGroup
     | UnlockGroup
     | ResetCursors
     | EndGroup
-    | ForwardPublish
-    | ForwardTransact  # Needs feature level 1.
-    | RelayEffects  # Needs feature level 1.
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
     | GetKafkaAddress  # Needs feature level 1.
-    | RetryLetters
     | StatelessRequest
     | WriteOffsets  # Needs feature level 1.
     | ReadOffsets  # Needs feature level 1.
 )
-PeerResponse: TypeAlias = (
+_NodeResponse: TypeAlias = (
     m.Done
     | m.Failed
-    | m.Published
-    | m.GetReply
-    | m.Changed
     | m.GroupReply
     | m.GroupMoved
     | m.ScheduleReply
-    | m.DeadLettersRetried
     | GroupParts
     | GroupLocked
     | GroupEnded
-    | m.Committed
-    | EffectsApplied
     | NodeReading
     | StatelessResponse
     | OffsetsReply
     | TimelineReport
     | KafkaAddress
 )
+if TYPE_CHECKING:
+    PeerRequest: TypeAlias = Message
+    PeerResponse: TypeAlias = Message
+else:
+    PeerRequest = reduce(operator.or_, _ROUTED, _NodeRequest)
+    PeerResponse = reduce(operator.or_, (kind.response for kind in _ROUTED), _NodeResponse)
 
 #: The request number of a client message used within the cluster. RPCs have their own ids.
 NO_REQUEST: Final = 0

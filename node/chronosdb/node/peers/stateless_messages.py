@@ -68,8 +68,16 @@ class LeasesLost(Message, frozen=True, array_like=True, tag=243):
     leases: list[Lease]
 
 
-class RescheduleWhere(Message, frozen=True, array_like=True, tag=244):
-    """Move up to `limit` pending events in a time range to `due_ms`. Response: `RescheduledWhere`."""
+class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):
+    """The numbers of events moved and refused, and where to continue (None if done)."""
+
+    count: Count
+    skipped: Count
+    next: Place | None
+
+
+class RescheduleWhere(m.Call[RescheduledWhere], frozen=True, array_like=True, tag=244):
+    """Move up to `limit` pending events in a time range to `due_ms`."""
 
     topic: Name
     partition: PartitionId
@@ -81,14 +89,6 @@ class RescheduleWhere(Message, frozen=True, array_like=True, tag=244):
     due_ms: Annotated[int, Meta(ge=-MAX_TIME_MS, le=MAX_TIME_MS)]
 
 
-class RescheduledWhere(Message, frozen=True, array_like=True, tag=245):
-    """The numbers of events moved and refused, and where to continue (None if done)."""
-
-    count: Count
-    skipped: Count
-    next: Place | None
-
-
 class ReplayPage(Message, frozen=True, array_like=True, tag=246):
     """The response to a forwarded `Replay`: its starting point and its first events."""
 
@@ -97,24 +97,5 @@ class ReplayPage(Message, frozen=True, array_like=True, tag=246):
     ended: bool
 
 
-#: The requests that read or change one page of a partition.
-PageRequest: TypeAlias = (
-    m.ListPending
-    | m.CountPending
-    | m.CancelWhere
-    | RescheduleWhere
-    | m.ListDeadLetters
-    | m.SettleDeadLetters
-    | m.Replay
-)
-StatelessRequest: TypeAlias = PageRequest | Pull | SettleLeases
-StatelessResponse: TypeAlias = (
-    m.PendingPage
-    | m.Counted
-    | m.CancelledWhere
-    | RescheduledWhere
-    | m.DeadLettersPage
-    | ReplayPage
-    | Pulled
-    | LeasesLost
-)
+StatelessRequest: TypeAlias = Pull | SettleLeases | m.Replay
+StatelessResponse: TypeAlias = Pulled | LeasesLost | ReplayPage

@@ -5,13 +5,19 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import SCAN
 from chronosdb.node.peers.stateless_messages import ReplayPage
 from chronosdb.node.replay.streams import Replays
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import error_from_wire
 
 
-async def read_replay_page(broker: Broker, request: m.Replay) -> ReplayPage:
+def serve(broker: Broker) -> None:
+    """Answer a `Replay` that goes through the router with one page, instead of a stream."""
+    broker.router.serve(m.Replay, lambda _, request: _read(broker, request), SCAN, ReplayPage)
+
+
+async def _read(broker: Broker, request: m.Replay) -> ReplayPage:
     """Run a replay of a local partition until it ends or has used up its credit."""
     frames: list[m.Replayed] = []
     ends: list[m.ReplayEnd] = []

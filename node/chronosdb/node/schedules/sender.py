@@ -13,7 +13,7 @@ from typing import Final, TypeAlias
 import trio
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.router import timeout_error
+from chronosdb.node.broker.router import INTERNAL, timeout_error
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Placement
@@ -85,7 +85,7 @@ class Sender:
             await self._send_singly(topic, index, rows)
         else:
             message = PublishOccurrence(topic, index, memoryview(encode_batch(rows)))
-            await self._broker.router.request(topic, index, message, m.Done)
+            await self._broker.router.forward(message, INTERNAL)
             for row in rows:
                 self.remember(row.message_id)
 

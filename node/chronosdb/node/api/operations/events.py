@@ -3,17 +3,13 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import cast
 
 from chronosdb.node.api import events
-from chronosdb.node.api.access import (
-    Action,
-    Permission,
-)
+from chronosdb.node.api.access import Action, Permission
 from chronosdb.node.api.base_session import BaseSession, Done, Work
 from chronosdb.node.api.operation import client_error, operation
-from chronosdb.node.api.resources import (
-    on_topic,
-)
+from chronosdb.node.api.resources import on_topic
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
@@ -45,7 +41,7 @@ class EventOperations(BaseSession):
         """Store an encoded batch atomically. `acks` defaults to the topic's setting."""
         checked = self._admit_batch(batch)
         request = ForwardPublish(topic, partition, checked.blob, acks, partitions)
-        return await self._backend.forwarder.publish(request, checked)
+        return events.PublishResult.of(await self._router.call(request), checked.count)
 
     @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
     async def replace(
@@ -62,10 +58,10 @@ class EventOperations(BaseSession):
 
         `token` must be unique to the request. Repeating it returns the first result.
         """
-        self._backend.forwarder.require_upgraded("replacing events")
+        self._require(m.Replace)
         checked = self._admit_batch(batch)
         request = m.Replace(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
-        return await self._backend.forwarder.publish(request, checked)
+        return events.PublishResult.of(await self._router.call(request), checked.count)
 
     @operation(Action.READ, on_topic, m.Get)
     async def get(
@@ -73,7 +69,7 @@ class EventOperations(BaseSession):
     ) -> m.GetReply:
         """Look up an event by message id. The result's `state` is empty if the id is unknown."""
         request = m.Get(NO_REQUEST, topic, partition, message_id, partitions)
-        return await self._backend.forwarder.get(request)
+        return await self._router.call(request)
 
     @operation(Action.CHANGE, on_topic, m.Change)
     async def cancel(
@@ -81,7 +77,7 @@ class EventOperations(BaseSession):
     ) -> Change:
         """Cancel a pending event."""
         request = m.Change(NO_REQUEST, topic, partition, message_id, None, partitions)
-        return await self._backend.forwarder.change(request)
+        return cast("Change", (await self._router.call(request)).outcome)
 
     @operation(Action.CHANGE, on_topic, m.Change)
     async def reschedule(
@@ -90,7 +86,7 @@ class EventOperations(BaseSession):
         """Change the due time of a pending event."""
         _check_due(due_ms)
         request = m.Change(NO_REQUEST, topic, partition, message_id, due_ms, partitions)
-        return await self._backend.forwarder.change(request)
+        return cast("Change", (await self._router.call(request)).outcome)
 
     @operation(Action.PUBLISH, on_topic, m.Publish)
     def submit_publish(
@@ -123,7 +119,7 @@ class EventOperations(BaseSession):
         done: Done[m.Published],
     ) -> Work | None:
         """Queue a `replace` for a partition that this node leads; see `submit_publish`."""
-        self._backend.forwarder.require_upgraded("replacing events")
+        self._require(m.Replace)
         return self._submit((topic, partition, partitions), batch, acks, token, done)
 
     @operation(Action.READ, on_topic, m.Get)
@@ -172,55 +168,6 @@ class EventOperations(BaseSession):
         if due_ms is not None:
             _check_due(due_ms)
         (await self._partition(topic, partition, partitions)).change(message_id, due_ms, done)
-
-    @operation(Action.READ, on_topic, m.ListPending)
-    async def list_pending(
-        self,
-        topic: str,
-        partition: int,
-        *,
-        start_ms: int,
-        end_ms: int,
-        key: bytes | None = None,
-        after: tuple[int, int] | None = None,
-        limit: int,
-        page_bytes: int = 0,
-    ) -> m.PendingPage:
-        """Return a page of the pending events due in [start_ms, end_ms).
-
-        To continue, pass the page's `next` field as the `after` argument.
-        """
-        request = m.ListPending(
-            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, page_bytes
-        )
-        return await self._page(request, m.PendingPage)
-
-    @operation(Action.READ, on_topic, m.CountPending)
-    async def count_pending(
-        self, topic: str, partition: int, *, start_ms: int, end_ms: int, key: bytes | None = None
-    ) -> int:
-        """Count the pending events due in [start_ms, end_ms)."""
-        request = m.CountPending(NO_REQUEST, topic, partition, start_ms, end_ms, key)
-        return (await self._page(request, m.Counted)).count
-
-    @operation(Action.CHANGE, on_topic, m.CancelWhere, audited=True)
-    async def cancel_where(
-        self,
-        topic: str,
-        partition: int,
-        *,
-        start_ms: int,
-        end_ms: int,
-        key: bytes | None = None,
-        after: tuple[int, int] | None = None,
-        limit: int,
-        dry_run: bool = False,
-    ) -> m.CancelledWhere:
-        """Cancel up to `limit` pending events due in [start_ms, end_ms)."""
-        request = m.CancelWhere(
-            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run
-        )
-        return await self._page(request, m.CancelledWhere)
 
     def _submit(
         self,

@@ -2,18 +2,10 @@
 
 from __future__ import annotations
 
-from chronosdb.node.api.access import (
-    Action,
-    Kind,
-    Permission,
-    Resource,
-)
+from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
-from chronosdb.node.api.resources import (
-    on_group,
-    on_topic,
-)
+from chronosdb.node.api.resources import on_group, on_topic
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
@@ -69,7 +61,7 @@ class GroupOperations(BaseSession):
         The page starts at `position`, an index in the partition's delivery order.
         """
         request = m.ListDeadLetters(NO_REQUEST, topic, partition, position, limit)
-        return await self._page(request, m.DeadLettersPage)
+        return await self._on_leader(request)
 
     @operation(Action.CHANGE, on_topic, m.SettleDeadLetters, audited=True)
     async def settle_dead_letters(
@@ -79,7 +71,7 @@ class GroupOperations(BaseSession):
 
         `outcome` is "redriven" if the caller has republished them, or "purged" to discard them.
         """
-        await self._page(m.SettleDeadLetters(NO_REQUEST, topic, partition, runs, outcome), m.Done)
+        await self._on_leader(m.SettleDeadLetters(NO_REQUEST, topic, partition, runs, outcome))
 
     @operation(
         Action.CHANGE, _on_dead_letters, m.RetryDeadLetters, _publishing_to_source, audited=True

@@ -90,8 +90,8 @@ class PositionOperations(BaseSession):
         The returned function waits for the commit. Its result is the first event's position, or
         None unless all events fired immediately and in order.
         """
-        forwarder, effects = self._backend.forwarder, Effects(verbs, ProducedBatch(batch))
-        forwarder.require_upgraded("producing with a Kafka client")
+        effects = Effects(verbs, ProducedBatch(batch))
+        self._require(m.Replace, "producing with a Kafka client")
         count = effects.batch.count
         if not len(verbs) == verbs.count(Verb.PUBLISH) + verbs.count(Verb.CANCEL) == count:
             raise InvalidArgument("each event must be either published or cancelled")
@@ -107,7 +107,7 @@ class PositionOperations(BaseSession):
                 raise placement
             if placement.offsets is None:
                 return await first_position(leader, placement.first_offset, count)
-            await cancel_elsewhere(forwarder, leader, partitions, effects)
+            await cancel_elsewhere(self._router, leader, partitions, effects)
             return None
 
         return stored

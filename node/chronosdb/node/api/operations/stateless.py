@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+from typing import cast
+
 from chronosdb.node.api.access import Action, Kind, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
-from chronosdb.node.api.resources import on_topic
 from chronosdb.node.peers.stateless_messages import (
     MAX_PULL_EVENTS,
     MAX_WAIT_MS,
@@ -13,8 +14,6 @@ from chronosdb.node.peers.stateless_messages import (
     Pull,
     PullMode,
     ReplayPage,
-    RescheduledWhere,
-    RescheduleWhere,
     SettleLeases,
     Verdict,
 )
@@ -41,7 +40,7 @@ def _group(_: object, request: Pull | SettleLeases) -> Resource:
 
 
 class StatelessOperations(BaseSession):
-    """The `Session` methods that consume, replay and reschedule without a stream."""
+    """The `Session` methods that consume and replay without a stream."""
 
     @operation(Action.CONSUME, _group, Pull)
     async def pull(self, request: Pull) -> list[m.Deliver]:
@@ -56,21 +55,4 @@ class StatelessOperations(BaseSession):
     @operation(Action.READ, _topic, m.Replay)
     async def read_replay(self, request: m.Replay) -> ReplayPage:
         """Return about `request.credit` bytes of a replay that does not follow new events."""
-        return await self._backend.pages.run(request, ReplayPage, forward=True)
-
-    @operation(Action.CHANGE, on_topic, RescheduleWhere, audited=True)
-    async def reschedule_where(
-        self,
-        topic: str,
-        partition: int,
-        *,
-        start_ms: int,
-        end_ms: int,
-        key: bytes | None = None,
-        after: tuple[int, int] | None = None,
-        limit: int,
-        due_ms: int,
-    ) -> RescheduledWhere:
-        """Move up to `limit` pending events due in [start_ms, end_ms) to `due_ms`."""
-        request = RescheduleWhere(topic, partition, start_ms, end_ms, key, after, limit, due_ms)
-        return await self._backend.pages.run(request, RescheduledWhere, forward=True)
+        return cast("ReplayPage", await self._router.call(request))

@@ -76,7 +76,7 @@ class TransactionOperations(BaseSession):
         )
 
     def _admit(self, effects: list[m.TopicEffects]) -> None:
-        self._backend.forwarder.require_upgraded("a transaction")
+        self._require(m.Transact)
         if any(max(one.verbs) > Verb.RESCHEDULE for one in effects):
             raise InvalidArgument("an effect has an unknown verb; 0 to 3 are allowed")
         self.policy.charge(sum(len(one.verbs) for one in effects))

@@ -1,8 +1,13 @@
-"""Retries dead letters: returns each to the consumer group that failed, under its original id.
+"""Lists dead letters, retries them, and marks them as handled.
 
-The leader of a dead-letter partition copies letters to their topic as targeted events, and then
-marks them as handled. A copy's id is derived from its letter, so a retry that is interrupted and
-repeated, or run twice at once, stores each event once.
+A consumer group without members, the redrive group, tracks which letters have been handled. It is
+created on first use. Marking a letter writes a SETTLE record for that group, and resetting the
+group makes all letters unhandled again.
+
+A retry returns a letter to the group that failed, under its original id. The leader of a
+dead-letter partition copies letters to their topic as targeted events, and then marks them. A
+copy's id is derived from its letter, so a retry that is interrupted and repeated, or run twice at
+once, stores each event once.
 """
 
 from __future__ import annotations
@@ -10,32 +15,44 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import NamedTuple
+from itertools import islice
+from typing import Final, NamedTuple
 
 import trio
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import SCAN
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
-from chronosdb.node.groups.redrive import Redrive, open_letters
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.partition.stored.records import SettleReason
-from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.runs import decode_runs
+from chronosdb.node.partition.stored.delivery import FRAME_BYTES, Loaded, deliveries
+from chronosdb.node.partition.stored.expiry import ExpiryFilter
+from chronosdb.node.partition.stored.reader import Slice
+from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, RetryLetters
+from chronosdb.node.runtime.future import Future
 from chronosdb.raft import FeatureLevel, TopicInfo
-from chronosdb.sched import RunSet
+from chronosdb.sched import Grant, RunSet
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic, split_failure_info
 from chronosdb.wire.limits import MAX_PAGE_ROWS
+from chronosdb.wire.messages import REDRIVE_GROUP
 from chronosdb.wire.messages.dead_letters import LetterRange
 
 logger = logging.getLogger(__name__)
+
+#: Maximum number of letters per page.
+_LETTERS_MAX: Final = 256
+#: A redriven dead letter counts as acked, because its event is back in the source topic.
+_SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason.PURGED}
 
 
 class _Letter(NamedTuple):
@@ -49,16 +66,19 @@ class _Letter(NamedTuple):
     copy: Row
 
 
-class LetterRetrier:
-    """Retries a topic's dead letters, whichever nodes lead its partitions."""
+class DeadLetters:
+    """Serves the requests for dead letters, whichever nodes lead their partitions."""
 
-    def __init__(
-        self, broker: Broker, consumers: Consumers, metadata: Metadata, fanout: Fanout
-    ) -> None:
+    def __init__(self, broker: Broker, consumers: Consumers, metadata: Metadata) -> None:
         self._broker = broker
-        self._redrive = Redrive(broker, consumers)
+        self._router = broker.router
+        self._consumers = consumers
         self._metadata = metadata
-        fanout.serve(RetryLetters, lambda _peer, request: self._serve(request))
+        self._router.serve(
+            m.ListDeadLetters, lambda leader, r: _page(leader, r.position, r.limit), SCAN
+        )
+        self._router.serve(m.SettleDeadLetters, self._settle, SCAN)
+        self._router.serve(RetryLetters, self._retry_page)
 
     async def retry(
         self,
@@ -79,7 +99,7 @@ class LetterRetrier:
         retried = skipped = 0
         while remaining:
             index, start, stop = remaining[0]
-            done = await self._on_leader(
+            done = await self._router.call(
                 RetryLetters(name, index, (start, stop), ids, group, limit or MAX_PAGE_ROWS)
             )
             retried, skipped = retried + done.retried, skipped + done.skipped
@@ -96,27 +116,41 @@ class LetterRetrier:
             return []
         ranges = []
         for index in range(info.partitions):
-            ranges += (await self._on_leader(RetryLetters(name, index))).remaining
+            ranges += (await self._router.call(RetryLetters(name, index))).remaining
         return ranges
 
-    async def _on_leader(self, request: RetryLetters) -> m.DeadLettersRetried:
-        await self._broker.ensure_open(request.topic, request.partition)
-        router = self._broker.router
-        if router.here(request.topic, request.partition) is None:
-            return await router.forward(request, m.DeadLettersRetried)
-        return await self._serve(request)
+    async def _settle(self, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
+        await self._mark(leader, decode_runs(request.runs), _SETTLE_REASONS[request.outcome])
+        return m.Done(NO_REQUEST)
 
-    async def _serve(self, request: RetryLetters) -> m.DeadLettersRetried:
-        """Retry the matching letters in one page of a partition that this node leads."""
+    async def _mark(self, leader: Partition, runs: Iterable[Run], reason: SettleReason) -> None:
+        """Durably mark letters as handled.
+
+        Raises:
+            NotLeader: another node has become the leader.
+            Overloaded: the redrive group is being reset or deleted.
+        """
+        topic, index = leader.id.topic, leader.id.partition
+        async with self._consumers.changing.exclusive((topic, REDRIVE_GROUP)):
+            self._consumers.locks.check((topic, REDRIVE_GROUP))
+            await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
+            reply = Future[ChronosError | None]()
+            found = self._broker.partition(topic, index)
+            found.dispatcher.purge(REDRIVE_GROUP, runs, reason, reply.set)
+        if (error := await reply.get()) is not None:
+            raise error
+
+    async def _retry_page(self, leader: Partition, request: RetryLetters) -> m.DeadLettersRetried:
+        """Retry the matching letters in one page of a partition."""
         name, index = request.topic, request.partition
         if request.positions is None:
-            runs = open_letters(self._broker.partition(name, index), 0)
+            runs = open_letters(leader, 0)
             extent = [(index, runs[0][0], runs[-1][1])] if runs else []
             return m.DeadLettersRetried(NO_REQUEST, 0, 0, extent)
         start, stop = request.positions
-        settle = partial(self._redrive.settle, name, index, reason=SettleReason.ACKED)
+        settle = partial(self._mark, leader, reason=SettleReason.ACKED)
         await settle(())  # Creates the redrive group, whose start time is part of each copy's id.
-        page = await self._redrive.page(NO_REQUEST, name, index, start, MAX_PAGE_ROWS)
+        page = await _page(self._broker.partition(name, index), start, MAX_PAGE_ROWS)
         letters = [letter for letter in _matching(page, request) if letter.position < stop]
         start = (
             letters[request.limit].position if len(letters) > request.limit else page.next or stop
@@ -156,7 +190,7 @@ class LetterRetrier:
         """Publish copies in order, splitting a batch that is too large; return those stored."""
         batch = EventBatch(encode_batch([letter.copy for letter in letters]))
         try:
-            await self._broker.router.publish(topic, target, batch)
+            await self._router.publish(topic, target, batch)
         except InvalidArgument as error:
             if half := len(letters) // 2:
                 first = await self._publish(topic, target, letters[:half])
@@ -166,6 +200,57 @@ class LetterRetrier:
             )
             return []
         return letters
+
+
+async def _page(leader: Partition, position: int, limit: int) -> m.DeadLettersPage:
+    """Return up to `limit` letters that are not yet handled, starting at `position`."""
+    runs = _first(min(limit, _LETTERS_MAX), open_letters(leader, position))
+    if not runs:
+        empty = memoryview(b"")
+        return m.DeadLettersPage(NO_REQUEST, empty, empty, empty, empty, None)
+    grants = [Grant(start, stop, 1) for start, stop in runs]
+    group = leader.state.groups.get(REDRIVE_GROUP)
+    since_ms = None if group is None else group.since_ms
+    due, pages = await leader.events.at_positions(runs, FRAME_BYTES, skip_lost=True)
+    frames = deliveries(
+        Loaded(due, [Slice(page, 0, page.batch.count) for page in pages]),
+        grants,
+        subscription=0,
+        partition=leader.id.partition,
+        sent_ms=0,
+        lease_ms=0,
+        expiry=ExpiryFilter(None),
+    )
+    [(frame, _, _)] = islice(frames, 1)
+    next_position = frame.positions.cast("q")[-1] + 1
+    more = next_position if open_letters(leader, next_position) else None
+    return m.DeadLettersPage(
+        NO_REQUEST, frame.positions, frame.offsets, frame.published, frame.batch, more, since_ms
+    )
+
+
+def open_letters(partition: Partition, position: int) -> list[Run]:
+    """Return the dead letters that are still open: neither sent again nor purged.
+
+    The result lists ranges of positions, starting at `position`.
+    """
+    end = partition.committer.end_position
+    position = max(position, partition.state.first_position)
+    if position >= end:
+        return []
+    group = partition.state.groups.get(REDRIVE_GROUP)
+    return [(position, end)] if group is None else group.cursor.unsettled(position, end)
+
+
+def _first(limit: int, runs: Sequence[Run]) -> list[Run]:
+    """Return the first `limit` integers of a list of half-open ranges, again as ranges."""
+    taken: list[Run] = []
+    for start, stop in runs:
+        if limit <= 0:
+            break
+        taken.append((start, min(stop, start + limit)))
+        limit -= taken[-1][1] - start
+    return taken
 
 
 def _target(letter: _Letter, topic: TopicInfo) -> int:
