@@ -12,6 +12,7 @@ from tests.tidy.repository import EVERYTHING, SOURCES, pyproject, read
 
 #: The files that may touch the outside world, and why.
 SEAMS = {
+    "client/chronosdb/client/runtime/asyncio_stream.py": "the client's sockets on asyncio",
     "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
     "client/chronosdb/client/runtime/threads.py": "the client's threads",
     "node/chronosdb/node/runtime/clock.py": "the node's clock",

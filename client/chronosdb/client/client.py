@@ -47,7 +47,7 @@ from chronosdb.client.pending import (
     count_pending,
     list_pending,
 )
-from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination
+from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination, FirstAttempt
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
@@ -241,16 +241,27 @@ class Client:
         )
         if replace:
             return (await self.publish_many(topic, [event], acks=acks, replace=True))[0]
-        check_name("topic", topic)
-        acks_level = check_acks(acks)
-        partitions = await self._topics.partitions(topic)
-        to = Destination(Partition(topic, partition_of(event, partitions)), partitions, acks_level)
+        return await self._publish_event(check_name("topic", topic), event, check_acks(acks))
+
+    async def _publish_event(
+        self, topic: str, event: Event, acks: int | None, first: FirstAttempt | None = None
+    ) -> PublishResult:
+        """Publish an event that has an id, or finish its `first` attempt."""
+        if first is not None:
+            published = self._batcher.finish(first, event)
+        else:
+            partitions = await self._topics.partitions(topic)
+            to = Destination(Partition(topic, partition_of(event, partitions)), partitions, acks)
+            published = self._batcher.publish(to, event)
         try:
-            return await self._batcher.publish(to, event)
+            return await published
         except NotFound as error:
             await self._topics.renew(topic, error)
         # The partition count changed. Route the event again with the same id.
-        return (await self.publish_many(topic, [event], acks=acks))[0]
+        [result] = await publish_events(
+            self._cluster, self._topics, topic, [event], self._ids, shared=self._shared, acks=acks
+        )
+        return result
 
     async def publish_many(
         self, topic: str, events: Iterable[Event], *, acks: str | None = None, replace: bool = False

@@ -1,7 +1,8 @@
 """One open connection to a node, with tasks that read, write and send keep-alive pings.
 
 State changes are synchronous: `send_request` queues a request, and the reader resolves its future.
-Only `run` performs I/O. When the connection is lost, all requests in flight fail.
+Only `run` performs I/O, unless the connection is on loan. When the connection is lost, all requests
+in flight fail.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ from anyio.abc import ByteStream
 
 from chronosdb.client.network.addresses import Address
 from chronosdb.client.network.future import ResponseFuture
+from chronosdb.client.network.loan import Loan
 from chronosdb.client.network.outbox import Outbox
 from chronosdb.client.runtime.errors import client_closed, stream_errors, to_error, to_failed
 from chronosdb.client.runtime.seams import discard_unsent_on_close
@@ -49,6 +51,8 @@ CLUSTER_DEAD_S: Final = 7.0
 WAITS: Final = 4
 #: How long closing may wait for the last frames to be written.
 FLUSH_S: Final = 0.5
+#: After a loan that did not pay off, the connection is not lent again for this long.
+LOAN_PAUSE_S: Final = 0.1
 
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
@@ -94,6 +98,9 @@ class Connection:
         #: The event loop time at which `welcome` arrived.
         self.opened_s = anyio.current_time()
         self._received_s = self._sent_s = self.opened_s
+        #: While set, the reader gets no data, and the writer ends the loan before it writes.
+        self._loan: Loan | None = None
+        self._next_loan_s = self.opened_s
         #: The latest keep-alive ping.
         self._probe: ResponseFuture | None = None
         standalone = not welcome.address
@@ -178,9 +185,22 @@ class Connection:
         assert self._loss is not None, "the connection is open"
         return self._loss
 
-    def _register(self) -> tuple[ResponseFuture, bool]:
+    def lend(self) -> Loan | None:
+        """Lend the connection to other threads until the loop needs it; None if it is not idle."""
+        in_use = self._pending or self._sinks or self._replays or self._loan or self._loss
+        if in_use or anyio.current_time() < self._next_loan_s:
+            return None
+        if self._outbox.is_idle and not self._session.cut:
+            recall = partial(self._outbox.push, b"")
+            self._loan = Loan.of(self._stream, self._next_request(), self._encode, recall)
+        return self._loan
+
+    def _next_request(self) -> int:
         self._last_request = self._last_request % (2**32 - 1) + 1
-        reply = ResponseFuture(self._last_request)
+        return self._last_request
+
+    def _register(self) -> tuple[ResponseFuture, bool]:
+        reply = ResponseFuture(self._next_request())
         if self._loss is not None:
             reply.resolve(to_failed(self._loss))
         elif len(self._pending) >= MAX_IN_FLIGHT or reply.request in self._pending:
@@ -242,6 +262,8 @@ class Connection:
         finally:
             self._outbox.abandon()
             self._lose(client_closed())
+            if self._loan is not None:
+                self._loan.close(self.loss())
             await anyio.aclose_forcefully(self._stream)
 
     async def close(self, error: ConnectionLost | None = None) -> None:
@@ -273,7 +295,7 @@ class Connection:
 
     async def _write_after_cancellation(self) -> None:
         """Send the last acks and releases, although the writer was cancelled with the consumers."""
-        if self._writing or (self._loss is not None and not self.closed_by_client):
+        if self._writing or self._loan or (self._loss is not None and not self.closed_by_client):
             return
         self._leave_groups()
         data = self._outbox.take_nowait()
@@ -298,8 +320,7 @@ class Connection:
     async def _read(self) -> None:
         with stream_errors("waiting for the node"):
             while True:
-                while (message := self._session.next_message()) is not None:
-                    self._dispatch(message)
+                self._dispatch_received()
                 data = await self._stream.receive(READ_BYTES)
                 self._received_s = anyio.current_time()
                 self._session.receive_data(data)
@@ -309,9 +330,24 @@ class Connection:
             while True:
                 data = await self._outbox.take(WRITE_BYTES)
                 self._writing = True
+                if self._loan is not None:
+                    await self._end_loan(self._loan)
                 await self._stream.send(data)
                 self._writing = False
                 self._sent_s = anyio.current_time()
+
+    async def _end_loan(self, loan: Loan) -> None:
+        unread = await loan.end()
+        self._loan = None
+        if not loan.paid_off:
+            self._next_loan_s = anyio.current_time() + LOAN_PAUSE_S
+        if self._loss is not None:
+            loan.close(self._loss)
+            return
+        if loan.unfinished:
+            self._pending[loan.reply.request] = loan.reply
+        self._session.receive_data(unread)
+        self._dispatch_received()
 
     async def _keep_alive(self) -> None:
         while True:
@@ -330,6 +366,10 @@ class Connection:
                 raise ConnectionLost(
                     f"the connection timed out: no data from the node for {self._dead_s:.0f} s"
                 )
+
+    def _dispatch_received(self) -> None:
+        while (message := self._session.next_message()) is not None:
+            self._dispatch(message)
 
     def _dispatch(self, message: m.Message) -> None:
         match message:

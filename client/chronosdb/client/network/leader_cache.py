@@ -51,6 +51,11 @@ class LeaderCache:
         known = self._known(topic)
         return () if known is None else known.leaders
 
+    def peek(self, topic: str) -> Sequence[str]:
+        """Like `all`, but for other threads, which may now and then miss a cached topic."""
+        known = self._topics.get(topic)
+        return () if known is None else known.leaders
+
     def update(self, reply: m.TopicReply) -> bool:
         """Cache the partition leaders from a node's response, and return whether they changed.
 

@@ -31,6 +31,11 @@ class Outbox:
         self._waiting = False
         self._thread = this_thread()
 
+    @property
+    def is_idle(self) -> bool:
+        """Whether all frames have been written."""
+        return self._waiting and not self._frames
+
     def push(self, outgoing: Outgoing) -> None:
         """Queue a frame for sending, and wake the connection's writer task."""
         self._frames.append(outgoing)
@@ -76,6 +81,6 @@ class Outbox:
 
     async def idle(self) -> None:
         """Wait until all queued frames have been written to the connection."""
-        if self._frames or not self._waiting:
+        if not self.is_idle:
             self._idle = self._idle or anyio.Event()
             await self._idle.wait()

@@ -36,28 +36,28 @@ class TlsStream(ByteStream):
     """An encrypted stream for one reader and one writer, created by `start_tls`."""
 
     def __init__(self, transport: ByteStream, session: TlsSession) -> None:
-        self._transport = transport
-        self._session = session
+        self.transport = transport
+        self.session = session
 
     @property
     def extra_attributes(self) -> Mapping[Any, Callable[[], Any]]:
-        return self._transport.extra_attributes
+        return self.transport.extra_attributes
 
     async def receive(self, max_bytes: int = 65536) -> bytes:
-        while not (data := self._session.read(max_bytes)):
-            if self._session.ended:
+        while not (data := self.session.read(max_bytes)):
+            if self.session.ended:
                 raise anyio.EndOfStream
-            self._session.receive_data(await self._transport.receive(max_bytes))
+            self.session.receive_data(await self.transport.receive(max_bytes))
         return data
 
     async def send(self, item: bytes) -> None:
-        await self._transport.send(self._session.encrypt(item))
+        await self.transport.send(self.session.encrypt(item))
 
     async def send_eof(self) -> None:
-        await self._transport.send(self._session.close())
+        await self.transport.send(self.session.close())
 
     async def aclose(self) -> None:
-        await self._transport.aclose()
+        await self.transport.aclose()
 
 
 async def start_tls(transport: ByteStream, context: ssl.SSLContext, node: Address) -> TlsStream:

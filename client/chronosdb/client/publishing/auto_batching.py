@@ -49,6 +49,13 @@ class Destination(NamedTuple):
     acks: int | None
 
 
+class FirstAttempt(NamedTuple):
+    """A publish request for one event that was sent without the batcher."""
+
+    to: Destination
+    sent_request: SentRequest
+
+
 class _Frame:
     """A batch of events sent in one publish request.
 
@@ -161,6 +168,12 @@ class AutoBatcher:
             raise outcome
         return outcome
 
+    async def finish(self, first: FirstAttempt, event: Event) -> PublishResult:
+        """Wait for the response to a publish of `event`, and retry it as needed."""
+        frame = _Frame(first.to)
+        frame.sent, frame.sent_request = [frame.add(event)], first.sent_request
+        return (await self._finish(frame))[0]
+
     # ---- fast path ---------------------------------------------------------------------------
 
     def _send(self, frame: _Frame, queue: _Queue) -> None:
@@ -190,7 +203,7 @@ class AutoBatcher:
             if not frame.sent:
                 raise InvalidArgument("all publishes in this batch were cancelled")
         if len(frame.events) == 1:
-            batch = encode_single(_row_of(frame.events[0]))
+            batch = encode_single(row_of(frame.events[0]))
         else:
             batch = columns_of(frame.events, self._ids).encode(frame.sent)
         return m.Publish(request, topic, partition, memoryview(batch), acks, partitions)
@@ -261,7 +274,8 @@ class AutoBatcher:
         return await self._finish(frame)
 
 
-def _row_of(event: Event) -> Row:
+def row_of(event: Event) -> Row:
+    """Convert an event that has an id to a row of a batch."""
     assert event.message_id is not None
     due_ms = event.schedule_ts
     return Row(

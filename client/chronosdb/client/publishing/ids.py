@@ -12,19 +12,26 @@ _RANDOM_BYTES = 10
 
 
 class IdGenerator:
-    """A generator of strictly increasing ids, even if the clock goes backwards."""
+    """A generator of strictly increasing ids, even if the clock goes backwards.
+
+    Any thread may use it. The ids of calls that overlap are distinct, but in no particular order.
+    """
 
     def __init__(self, seams: Seams) -> None:
         self._seams = seams
-        #: The id that may be used next. Invariant: above every id made so far.
-        self._next = 0
+        #: The id that may be used next. It is popped, so that no two calls can both use it.
+        self._next = [0]
 
     def take(self, count: int) -> list[str]:
         """Return `count` new consecutive ids."""
         random = int.from_bytes(self._seams.random_bytes(_RANDOM_BYTES), "big")
-        first = max(self._next, self._seams.now_ms() << 8 * _RANDOM_BYTES | random)
-        self._next = first + count
-        return [f"{value:032x}" for value in range(first, self._next)]
+        first = self._seams.now_ms() << 8 * _RANDOM_BYTES | random
+        try:  # noqa: SIM105 - `suppress` is slower
+            first = max(first, self._next.pop())
+        except IndexError:
+            pass
+        self._next = [first + count]
+        return [f"{value:032x}" for value in range(first, first + count)]
 
     def token(self) -> bytes:
         """Return 16 unique bytes that identify a request across its retries."""

@@ -193,6 +193,8 @@ def _in_order(
 def results(names: Sequence[str], partition: int, response: m.Published) -> list[PublishResult]:
     """Decode a publish response into one result per event; raise ProtocolError if counts differ."""
     count = len(names)
+    if count == 1 and not (response.offsets or response.duplicates):
+        return [PublishResult(names[0], partition, response.first_offset, duplicate=False)]
     offsets: Sequence[int] = range(response.first_offset, response.first_offset + count)
     duplicates: Sequence[bool] = [False] * count
     if response.offsets or response.duplicates:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from asyncio.trsock import TransportSocket
 from collections import deque
 from collections.abc import Callable, Mapping
@@ -24,7 +25,8 @@ _MAX_UNREAD: Final = 4
 class AsyncioStream(asyncio.Protocol, ByteStream):
     """A byte stream for one reader and one writer, created by `on_asyncio`."""
 
-    def __init__(self) -> None:
+    def __init__(self, connected: socket.socket) -> None:
+        self._socket = connected
         self._transport: asyncio.Transport
         self._unread: deque[bytes] = deque()
         #: Raised once the buffer is drained. Invariant: None while the connection is open.
@@ -67,6 +69,32 @@ class AsyncioStream(asyncio.Protocol, ByteStream):
         """Close the stream immediately, without flushing."""
         self._ended(anyio.ClosedResourceError())
         self._transport.abort()
+
+    # ---- lending the socket ------------------------------------------------------------------
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether the stream is open, and its reader has taken all data and waits for more."""
+        return self._reader is not None and not self._reader.done()
+
+    def lend(self) -> socket.socket:
+        """Stop reading from an idle stream, and return a duplicate of its socket."""
+        duplicate = self._socket.dup()
+        self._transport.pause_reading()
+        return duplicate
+
+    def has_input(self) -> bool:
+        """Return whether reading the lent socket would give data, its end or an error."""
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+        return True
+
+    def take_back(self, unsent: bytes) -> None:
+        """Resume reading, and write the bytes that the borrower could not."""
+        self._transport.resume_reading()
+        self._transport.write(unsent)
 
     # ---- called by the event loop ------------------------------------------------------------
 
@@ -120,7 +148,7 @@ async def on_asyncio(stream: ByteStream) -> ByteStream:
         raise
     try:
         await anyio.aclose_forcefully(stream)
-        return (await loop.create_connection(AsyncioStream, sock=connected))[1]
+        return (await loop.create_connection(partial(AsyncioStream, connected), sock=connected))[1]
     except BaseException:
         connected.close()
         raise

@@ -35,7 +35,7 @@ Resolver: TypeAlias = Callable[[str], Awaitable[list[str]]]
 this_thread: Final[Callable[[], int]] = get_ident
 
 #: The sockets that this process has opened to nodes.
-_sockets: Final[WeakKeyDictionary[ByteStream, socket.socket]] = WeakKeyDictionary()
+_sockets: Final[WeakKeyDictionary[object, socket.socket]] = WeakKeyDictionary()
 
 
 def _system_now_ms() -> int:
@@ -68,8 +68,13 @@ async def resolve_host(host: str) -> list[str]:
 async def open_tcp(host: str, port: int) -> ByteStream:
     """Open a TCP connection, trying every IPv6 and IPv4 address of `host`."""
     stream = await on_asyncio(await anyio.connect_tcp(host, port))
-    _sockets[stream] = stream.extra(SocketAttribute.raw_socket)  # noqa: S610 - not Django's extra()
+    drop_in_forks(stream, stream.extra(SocketAttribute.raw_socket))  # noqa: S610 - not Django's
     return stream
+
+
+def drop_in_forks(owner: object, connected: socket.socket) -> None:
+    """Keep a socket from staying open in a forked child, for as long as `owner` exists."""
+    _sockets[owner] = connected
 
 
 def _drop_inherited_sockets() -> None:

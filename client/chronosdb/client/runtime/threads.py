@@ -28,6 +28,11 @@ def _gevent() -> Any:
     return sys.modules["gevent"] if monkey and monkey.is_module_patched("threading") else None
 
 
+def has_greenlets() -> bool:
+    """Return whether gevent has replaced threads with greenlets."""
+    return _gevent() is not None
+
+
 def start_daemon(function: Callable[[], None], name: str) -> None:
     """Run `function` in an operating system thread that does not delay interpreter exit."""
     if gevent := _gevent():

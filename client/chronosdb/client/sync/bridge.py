@@ -35,6 +35,11 @@ class Bridge:
     def __init__(self, portal: Portal) -> None:
         self._portal = portal
 
+    @property
+    def can_wait(self) -> bool:
+        """Whether the calling thread can run operations."""
+        return self._portal.can_wait
+
     def soon(self, callback: Callable[[], object]) -> None:
         """Schedule `callback` on the event loop without waiting. Safe in a signal handler."""
         self._portal.soon(callback)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial
+from functools import partial, wraps
 from typing import NamedTuple, Self
 
 from typing_extensions import override
@@ -14,20 +14,24 @@ from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
+from chronosdb.client.arguments import check_acks, check_name
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.network.tls import Tls
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
+from chronosdb.client.publishing.new_event import new_event
+from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.threads import new_lock
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.client_thread import ClientThread, Connect
 from chronosdb.client.sync.consuming import SyncSubscription
+from chronosdb.client.sync.direct import DirectPublisher
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.client.transaction import Transaction
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
-from chronosdb.wire.json_payload import NO_JSON
+from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.messages import TopicInfo
 
 
@@ -308,6 +312,7 @@ class _Connected(NamedTuple):
     thread: ClientThread
     bridge: Bridge
     client: Client
+    direct: DirectPublisher
 
 
 class _OwningClient(SyncClient):
@@ -339,6 +344,40 @@ class _OwningClient(SyncClient):
     def _wrapped(self) -> Client:
         return self._in_this_process().client
 
+    @wraps(Client.publish, assigned=("__doc__",))
+    def publish(  # type: ignore[override]
+        self,
+        topic: str,
+        payload: Data | None = None,
+        *,
+        json: object = NO_JSON,
+        message_id: MessageId | None = None,
+        key: Key | None = None,
+        meta: Meta | None = None,
+        at: Time | None = None,
+        after: Duration | None = None,
+        expires_at: Time | None = None,
+        expires_after: Duration | None = None,
+        acks: str | None = None,
+        replace: bool = False,
+    ) -> PublishResult:
+        connected = self._in_this_process()
+        ids, seams = connected.client._ids, connected.client._seams  # noqa: SLF001 - not public
+        event = new_event(
+            payload_of(payload, json),
+            message_id=ids.take(1)[0] if message_id is None and not replace else message_id,
+            key=key,
+            meta=meta,
+            at=at,
+            after=after,
+            expires_at=expires_at,
+            expires_after=expires_after,
+            now_ms=seams.now_ms,
+        )
+        if replace:
+            return self.publish_many(topic, [event], acks=acks, replace=True)[0]
+        return connected.direct.publish(check_name("topic", topic), event, check_acks(acks))
+
     @override
     def close(self) -> None:
         self._closed = True
@@ -353,5 +392,7 @@ class _OwningClient(SyncClient):
                     raise client_closed()
                 if process not in self._connected:
                     thread = ClientThread(self._connect)
-                    self._connected = {process: _Connected(thread, *thread.start())}
+                    bridge, client = thread.start()
+                    direct = DirectPublisher(bridge, client)
+                    self._connected = {process: _Connected(thread, bridge, client, direct)}
         return self._connected[process]
