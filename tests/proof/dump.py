@@ -26,7 +26,7 @@ from tests.proof.metadata_view import metadata_view
 
 _OPTIONS: Final = LogOptions()
 #: Transactions are judged by their effects, not by these records.
-_BOOKKEEPING: Final = {Kind.RECEIPT, Kind.ENQUEUE, Kind.RECEIVED, Kind.RELAYED}
+_BOOKKEEPING: Final = {Kind.RECEIPT, Kind.ENQUEUE, Kind.RECEIVED, Kind.RELAYED, Kind.SEAL}
 
 
 def dump(

@@ -94,6 +94,10 @@ class PendingSet:
         else:
             self._bitmap -= _bitmap_of(offsets)
 
+    def add_all(self, others: PendingSet) -> None:
+        """Add all offsets that are in `others`."""
+        self._bitmap |= others._bitmap
+
     def discard_all(self, others: PendingSet) -> None:
         """Remove all offsets that are in `others`."""
         self._bitmap -= others._bitmap

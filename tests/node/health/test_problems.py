@@ -105,7 +105,7 @@ async def test_a_group_pins_the_log_only_past_retention_and_until_it_consumes(cl
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
         await client.subscribe("forgotten")
         await client.reconnect()
-        await days(node, client, 3)
+        await days(node, client, 2)
         assert not await problems(node)
         await days(node, client, 3)
         assert "chronos group delete t forgotten" in (await problems(node))["log_pinned"].message

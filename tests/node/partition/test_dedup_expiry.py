@@ -55,7 +55,7 @@ def test_a_backlog_of_expired_ids_is_spread_over_checkpoints(monkeypatch):
     assert max(before - after for before, after in pairwise(left)) <= 2000
 
 
-def test_the_space_of_ids_is_freed_when_their_events_end_after_the_window():
+def test_the_space_of_ids_is_freed_a_window_after_their_events_end():
     partition = BarePartition()
     partition.publish(*[0] * 5000)
     partition.now_ms += 2 * WINDOW_MS
@@ -64,9 +64,14 @@ def test_the_space_of_ids_is_freed_when_their_events_end_after_the_window():
     partition.save()
     assert len(ids(partition)) == 5001
     partition.write(records.cancel(np.arange(5000), partition.now_ms, 1))
+    partition.save()
+    assert len(ids(partition)) == 5001
+    partition.now_ms += 2 * WINDOW_MS
+    partition.publish(0)
     for _ in range(4):
         partition.save()
-        assert ids(partition) == [b"e5000"]
+        assert ids(partition) == [b"e5000", b"e5001"]
+    assert [key for key, _ in partition.store.scan(b"ended:", b"ended;")] == [b"ended:all"]
     assert sum(len(row) for _, row in partition.store.scan(b"ids:", b"ids;")) < 1000
 
 

@@ -59,6 +59,7 @@ def example_records() -> list[Draft]:
         relay_records.enqueue([relay_records.Entry(target, b"\0", bytes(third().blob))], second, 1),
         relay_records.received({b"s": serial}, second, 1),
         relay_records.relayed(target, serial, second, 1),
+        records.seal(second, 1),
     ]
 
 
@@ -110,7 +111,7 @@ def stored_views() -> KeyValue:
 
 
 def test_each_body_is_as_shown():
-    written = [b"".join(draft.body) for draft in example_records()]
+    written = [b"".join(draft.body) for draft in example_records() if draft.body]
     assert [body.hex(" ") for body in examples()] == [body.hex(" ") for body in written]
 
 

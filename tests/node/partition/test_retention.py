@@ -302,7 +302,8 @@ async def test_a_stop_crash_or_topic_deletion_can_interrupt_a_pass(clock, end):
 async def test_a_group_created_during_a_pass_gets_every_retained_event(clock):
     """A group created before the GROUPS record aborts the pass; a later one starts at the cut."""
     async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        await days(node, client, 4, per_day=6)
+        await days(node, client, 2, per_day=9)
+        await client.publish(*(event(f"more {n}") for n in range(6)))
         with node.threads.held("next"):
             await node.advance(DAY_MS)
             await client.reconnect()

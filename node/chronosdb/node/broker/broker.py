@@ -43,6 +43,7 @@ from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.retention import warn_of_window
 
 logger = logging.getLogger(__name__)
 
@@ -170,6 +171,11 @@ class Broker:
         if self.unopened(topic, index):
             await self.run_shielded(partial(self._open_partitions, topic, index))
 
+    @property
+    def feature_level(self) -> int:
+        """The cluster's feature level, which says what formats every node can read."""
+        return self._metadata.view.feature_level
+
     def open_partitions(self) -> list[Partition]:
         """Return the partitions that this node leads, in order of topic creation."""
         return self._partition_manager.open_partitions()
@@ -289,7 +295,9 @@ class Broker:
             list(reset),
         )
         await self._metadata.propagate()
-        return self.topic(name)
+        info = self.topic(name)
+        warn_of_window(logger, name, changes, info.settings)
+        return info
 
     async def delete_topic(self, info: TopicInfo) -> None:
         """Delete a topic with its groups and events.
@@ -387,6 +395,7 @@ class Broker:
             await self._partition_manager.created(info)
         if result.created:
             logger.info("topic %s was created", info.name)
+            warn_of_window(logger, info.name, command.settings, info.settings)
         return info, result.created
 
     async def _open_partitions(self, topic: str, index: int | None) -> None:

@@ -71,17 +71,22 @@ class StorageCheck:
         return info is not None and not retention_for(self.defaults.retention, topic, info.settings)
 
     async def _pinned_logs(self) -> list[Problem]:
-        pinned, pacer = Counter[tuple[str, str]](), Pacer()
+        pinned, pacer = Counter[tuple[str, str | None]](), Pacer()
         now_ms = self.env.clock.now_ms()
         for partition in self.partition_manager.open_partitions():
             for group, nbytes in partition.trimmer.pinned_bytes(now_ms).items():
                 pinned[partition.id.topic, group] += nbytes
+            if nbytes := partition.trimmer.window_bytes(now_ms):
+                pinned[partition.id.topic, None] += nbytes
             await pacer.step()
         return [_pinned(topic, group, nbytes) for (topic, group), nbytes in pinned.most_common()]
 
 
-def _pinned(topic: str, group: str, nbytes: int) -> Problem:
-    if group == REDRIVE_GROUP:
+def _pinned(topic: str, group: str | None, nbytes: int) -> Problem:
+    if group is None:
+        cause = "the dedup window pins"
+        remedy = f"shorten it with `chronos topic update {topic} --set dedup_window_ms=DURATION`"
+    elif group == REDRIVE_GROUP:
         cause = "unhandled dead letters pin"
         remedy = f"run `chronos dlq redrive {topic.removesuffix(SUFFIX)}`, or purge them"
     else:

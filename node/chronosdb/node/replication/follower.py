@@ -356,7 +356,7 @@ class Follower:
             except DiskFull:
                 return
         state.index.on_change()
-        state.timers.cancelled.discard_all(gone.cancels)
+        state.timers.forget_cancelled(gone.cancels, lsn)
         start = log.segments()[0].start
         self._opened.epochs.begin_at(start.lsn)
         state.first_position = max(state.first_position, start.position)

@@ -1,12 +1,13 @@
 """CARRY records: old events rewritten at the end of the log, so their segments can be deleted.
 
 A carried event keeps its offset, publish time and bytes, including the original due time, so that
-duplicates are still recognised. The record adds its current due time and whether it is pending.
+duplicates are still recognised. The record adds its current due time and its state: 1 pending,
+2 cancelled (feature level 2), and otherwise 0.
 
 Body, little-endian, no padding (r runs of consecutive offsets, n events in all)::
 
     r u32 | count u32[r] | first offset i64[r] | published i64[r]
-          | due i64[n] | pending u8[n] | EventBatch
+          | due i64[n] | state u8[n] | EventBatch
 
 Runs ascend by offset and do not overlap. Events are in the order of their runs.
 """
@@ -34,6 +35,7 @@ _COUNT_BYTES: Final = 4
 #: Bytes per event besides its id and body: due time, pending flag and batch row.
 _EVENT_BYTES: Final = 29
 _RUN_BYTES: Final = 20
+_PENDING, _CANCELLED = 1, 2
 
 Bools = NDArray[np.bool_]
 
@@ -114,12 +116,17 @@ class Load:
         """The size of the CARRY record's body, in bytes."""
         return len(self._head) + 9 * len(self.offsets) + len(self._batch)
 
-    def draft(self, due_ms: Int64s, pending: Bools, ts_ms: int, epoch: int) -> Draft:
+    def draft(
+        self, due_ms: Int64s, pending: Bools, ts_ms: int, epoch: int, cancelled: Bools | None = None
+    ) -> Draft:
         """Build the log record that stores these events again at the end of the log.
 
         It includes each event's current due time, and whether the event is still waiting to fire.
         """
-        body = (self._head, due_ms.astype("<i8").tobytes(), pending.tobytes(), self._batch)
+        states = pending.astype(np.uint8)
+        if cancelled is not None:
+            states[cancelled] = _CANCELLED
+        body = (self._head, due_ms.astype("<i8").tobytes(), states.tobytes(), self._batch)
         return Draft(kind=Kind.CARRY, ts_ms=ts_ms, body=body, epoch=epoch)
 
 
@@ -139,7 +146,9 @@ class Carry:
         self._ends: Int64s = np.cumsum(self._counts)
         count = int(self._ends[-1])
         self.due_ms: Int64s = np.frombuffer(body, "<i8", count, at)
-        self.pending: Bools = np.frombuffer(body, np.bool_, count, at + 8 * count)
+        states = np.frombuffer(body, np.uint8, count, at + 8 * count)
+        self.pending: Bools = states == _PENDING
+        self.cancelled: Bools = states == _CANCELLED
         self.batch = EventBatch(body[at + 9 * count :])
         #: The record's LSN range.
         self.start, self.stop = record.lsn, record.next_lsn

@@ -67,7 +67,7 @@ def _describe_control(record: Record) -> dict[str, Any] | None:
             }
         case Kind.EPOCH:
             return {"kind": "epoch", "node_id": records.read_epoch(record).node_id}
-    return None
+    return {"kind": "seal"} if record.kind == Kind.SEAL else None
 
 
 def _describe_atomic(record: Record) -> dict[str, Any] | None:

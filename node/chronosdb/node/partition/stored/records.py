@@ -20,6 +20,7 @@ RECEIPT  14   msgpack [token, result]: a request was carried out
 ENQUEUE  15   effects for other partitions, see relay_records.py
 RECEIVED 16   the last effects applied from other partitions
 RELAYED  17   the last effects that another partition has confirmed
+SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
 A record's `ts_ms` is the leader's clock when it was appended: the `published_ts` of its events, the
@@ -40,7 +41,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.sched import RETRY_ROW, RetryRows
-from chronosdb.wal import Draft, Record
+from chronosdb.wal import SEAL_KIND, Draft, Record
 from chronosdb.wire import EventBatch
 
 #: Half-open range of positions.
@@ -69,6 +70,7 @@ class Kind(IntEnum):
     ENQUEUE = 15
     RECEIVED = 16
     RELAYED = 17
+    SEAL = SEAL_KIND
 
 
 class SettleReason(IntEnum):
@@ -228,6 +230,11 @@ def group(name: str, start: int, ts_ms: int, epoch: int, metadata: str = "") -> 
 def epoch_start(node_id: str, ts_ms: int, epoch: int) -> Draft:
     """Build an EPOCH record."""
     return _draft(Kind.EPOCH, Epoch(node_id), ts_ms, epoch)
+
+
+def seal(ts_ms: int, epoch: int) -> Draft:
+    """Build a SEAL record."""
+    return Draft(kind=Kind.SEAL, ts_ms=ts_ms, body=(), epoch=epoch)
 
 
 def receipt(token: bytes, result: int, ts_ms: int, epoch: int) -> Draft:

@@ -1,7 +1,8 @@
 """Finds the events that must be copied to the end of the log before old segments are deleted.
 
 Pending events are copied. A fired event is copied if the record of its firing is in a segment that
-stays, because consumers and replays can still read that event.
+stays, because consumers and replays can still read that event. An event that was cancelled inside
+the dedup window is copied too, because its id is still known.
 
 If disk space may be too short, the total size is checked before anything is copied. A copy that
 stopped halfway would use space and free none.
@@ -50,7 +51,7 @@ class Prefix:
     def __init__(
         self, log: Log, stop_lsn: int, cancelled: PendingSet, budget: CarryBudget = _UNLIMITED
     ) -> None:
-        """Prepare to scan the log below `stop_lsn`, given the offsets of all cancelled events."""
+        """Prepare to scan the log below `stop_lsn`, given the cancelled events not to copy."""
         self._log = log
         self._budget = budget
         self._stop_lsn = stop_lsn
@@ -132,7 +133,9 @@ class Prefix:
             case Kind.FIRE:
                 self._done.add_many(records.read_due(record).offsets)
             case Kind.CANCEL:
-                self.cancels.add_many(records.read_cancel(record))
+                offsets = records.read_cancel(record)
+                self.cancels.add_many(offsets)
+                self._done.add_many(offsets)
             case Kind.MOVE:
                 self._moves.append(records.read_due(record))
                 if len(self._moves) == _MOVES:

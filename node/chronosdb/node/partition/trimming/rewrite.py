@@ -11,11 +11,13 @@ from collections.abc import Mapping
 import numpy as np
 
 from chronosdb.node.partition.stored import records, relay_records
-from chronosdb.node.partition.stored.carry import Load
+from chronosdb.node.partition.stored.carry import Bools, Load
+from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.sched import PendingSet
 from chronosdb.wal import Draft, Point
 from chronosdb.wire.errors import ChronosError, Conflict
 
@@ -25,7 +27,8 @@ _OVERHEAD = 128
 class CarryProposal:
     """A write request that copies events from expired segments to the end of the log.
 
-    Each copy records the event's current due time and whether it is still pending.
+    Each copy records the event's current due time and its state. `upgraded` says whether the
+    cluster has feature level 2, which adds the state "cancelled".
     """
 
     #: The next pass can retry; nothing is deleted until then.
@@ -33,21 +36,24 @@ class CarryProposal:
     exclusive = True
     acks = Acks.QUORUM
 
-    def __init__(self, load: Load, outcome: Outcome) -> None:
+    def __init__(self, load: Load, upgraded: bool, outcome: Outcome) -> None:
+        self._upgraded = upgraded
         self._load = load
         self._outcome = outcome
         self.nbytes = load.nbytes + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
         load, timers = self._load, staging.state.timers
-        mask = timers.pending.filter(load.offsets)
-        pending = np.ones(len(load.offsets), np.bool_) if mask is None else mask
-        due_ms = load.due_ms
+        pending = _among(timers.pending, load.offsets)
+        cancelled = _among(timers.cancelled, load.offsets) if self._upgraded else None
+        due_ms = load.due_ms.copy()
         if timers.moved:
-            due_ms = due_ms.copy()
             for i in np.flatnonzero(pending).tolist():
                 due_ms[i] = timers.moved.get(int(load.offsets[i]), int(due_ms[i]))
-        return load.draft(due_ms, pending, staging.now_ms, staging.epoch)
+        for i in np.flatnonzero(~pending).tolist():
+            if (moved_ms := timers.due_of(int(load.offsets[i]))) is not None:
+                due_ms[i] = moved_ms
+        return load.draft(due_ms, pending, staging.now_ms, staging.epoch, cancelled)
 
     def committed(self) -> None:
         self._outcome(None)
@@ -110,6 +116,20 @@ def rewrite_received(
         return relay_records.received(serials, staging.now_ms, staging.epoch)
 
     return WriteProposal(draft, outcome, _OVERHEAD * len(serials), sheddable=True, exclusive=True)
+
+
+def seal(outcome: Outcome) -> WriteProposal:
+    """Build a write request that begins a new segment, on every replica."""
+
+    def draft(staging: Staging) -> Draft:
+        return records.seal(staging.now_ms, staging.epoch)
+
+    return WriteProposal(draft, outcome, _OVERHEAD, sheddable=True, exclusive=True)
+
+
+def _among(members: PendingSet, offsets: Int64s) -> Bools:
+    mask = members.filter(offsets)
+    return np.ones(len(offsets), np.bool_) if mask is None else mask
 
 
 def settled(state: PartitionState) -> int:

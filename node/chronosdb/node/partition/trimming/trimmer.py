@@ -7,7 +7,8 @@ The steps are ordered so that a crash at any point loses nothing:
 3. Checkpoint the partition's state, so that the next start need not rebuild it.
 4. Delete the segments.
 
-An interrupted attempt starts again from step 1. The only cost is disk space.
+An interrupted attempt starts again from step 1. The only cost is disk space. On a full disk, step 3
+follows step 4. Each pass begins by sealing the open segment if that is due (`sealing.py`).
 """
 
 from __future__ import annotations
@@ -15,6 +16,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -23,11 +25,13 @@ from typing import Final
 import trio
 
 from chronosdb.node.partition.stored.carry import BYTES_MAX, Load
+from chronosdb.node.partition.trimming import sealing
 from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix
 from chronosdb.node.partition.trimming.rewrite import (
     CarryProposal,
     GroupsProposal,
     rewrite_received,
+    seal,
     settled,
 )
 from chronosdb.node.partition.views.state import PartitionState
@@ -38,7 +42,7 @@ from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import PendingSet
-from chronosdb.wal import CorruptRecord, Log, OutOfFiles, Point, SegmentInfo
+from chronosdb.wal import CorruptRecord, Log, OutOfFiles, SegmentInfo
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -135,6 +139,12 @@ class LogTrimmer:
         self._outdated = False
         #: Per pass: its end LSN, the mean event size, and the carried offsets still pending.
         self._carried: deque[tuple[int, float, PendingSet]] = deque()
+        #: Whether the cluster has feature level 2, as of the running pass.
+        self._upgraded = False
+        #: Up to here, the open segment holds only restated live state.
+        self._restated_lsn = 0
+        #: When the last pass began; None if there was none under the present settings.
+        self.checked_ms: int | None = None
         #: Held during a pass, to keep the log open.
         self.passing = trio.Lock()
 
@@ -145,23 +155,30 @@ class LogTrimmer:
 
     def reconfigure(self, limits: RetentionLimits, window_ms: int) -> None:
         """Apply changed topic settings, aborting a pass that was planned under the old ones."""
-        self._outdated |= (limits, window_ms) != (self.limits, self._window_ms)
+        if (limits, window_ms) != (self.limits, self._window_ms):
+            self._outdated, self.checked_ms = True, None
         self.limits, self._window_ms = limits, window_ms
 
     def stop(self) -> None:
         """Abort the running retention pass at its next step."""
         self._stopping = True
 
-    async def run(self, now_ms: int) -> None:
-        """Delete the segments that are past retention. After a failure, the next call retries."""
+    async def run(self, now_ms: int, *, upgraded: bool = True) -> None:
+        """Delete the segments that are past retention. After a failure, the next call retries.
+
+        Segments are sealed early only if the cluster is `upgraded` to feature level 2.
+        """
         async with self.passing:
-            self._outdated = False
+            self._outdated, self._upgraded, self.checked_ms = False, upgraded, now_ms
             try:
                 # A stopping partition may already have closed the log.
-                deletable = () if self._stopping else self._deletable(now_ms)
+                with suppress(Overloaded, CorruptRecord):  # Older segments can go regardless.
+                    if upgraded and not self._stopping and await self._must_seal(now_ms):
+                        await self._write(seal)
+                deletable = self._deletable(now_ms) if self.limits and not self._stopping else ()
                 while deletable:
                     batch = _leading(deletable, min(_PASS_BYTES, self._spare_bytes()))
-                    await self._trim(batch)
+                    await self._trim(batch, now_ms)
                     deletable = deletable[len(batch) :]
             except (ChronosError, CorruptRecord, OutOfFiles) as error:
                 if not self._stopping:
@@ -191,6 +208,50 @@ class LogTrimmer:
             if (nbytes := sum(one.nbytes for one in expired if one.end.position > low))
         }
 
+    def window_bytes(self, now_ms: int) -> int:
+        """Return how many bytes past the retention limits the dedup window keeps from deletion."""
+        log, limits = self._log, self.limits
+        is_shorter = 0 < limits.ms < self._window_ms
+        is_over_size = 0 < limits.nbytes < log.end_lsn - log.start_lsn
+        if self._stopping or not (is_shorter or is_over_size):
+            return 0
+        try:
+            cut_lsn = self._state.window_at(now_ms, limits.ms).lsn if is_shorter else 0
+            if is_over_size:
+                kept = limits.nbytes + self._carried_bytes(log.start_lsn)
+                cut_lsn = max(cut_lsn, log.end_lsn - kept)
+            return max(0, cut_lsn - self._window_lsn(now_ms))
+        except (CorruptRecord, OutOfFiles):
+            return 0
+
+    async def _must_seal(self, now_ms: int) -> bool:
+        last, limits = self._log.segments()[-1], self.limits
+        self._committer.observe_time()
+        span_ms = sealing.span_ms(limits.ms)
+        is_old = limits.ms and (
+            last.start.ts_ms <= now_ms - span_ms
+            or last.start.lsn < self._state.age.older_than(span_ms).lsn
+        )
+        is_big = limits.nbytes and last.nbytes >= sealing.size_bytes(limits.nbytes)
+        is_large = sealing.is_large(last, now_ms)
+        start_lsn, stop_lsn = max(last.start.lsn, self._restated_lsn), self._state.applied_lsn
+        if start_lsn >= stop_lsn or not (is_large or is_old or is_big):
+            return False
+        if (
+            not is_large
+            and self._expired(now_ms, last.end.position)
+            and not self._deletable(now_ms)
+        ):
+            return False  # Small segments would pile up behind the one that a group pins.
+        if await self._threads.run(sealing.has_news, self._log, start_lsn, stop_lsn):
+            return True
+        self._restated_lsn = stop_lsn
+        return False
+
+    def _window_lsn(self, now_ms: int) -> int:
+        log_ms = max(now_ms, self._log.last_ts_ms)
+        return self._state.window_at(log_ms, self._window_ms + _WINDOW_SLACK_MS).lsn
+
     def _deletable(self, now_ms: int) -> Sequence[SegmentInfo]:
         required_group = self.limits.required_group
         if required_group is not None and required_group not in self._state.groups:
@@ -208,13 +269,11 @@ class LogTrimmer:
         segments = self._log.segments()
         if len(segments) == 1:
             return ()
-        log_ms = max(now_ms, self._log.last_ts_ms)
-        window = self._state.window_at(log_ms, self._window_ms + _WINDOW_SLACK_MS)
         return may_delete(
             segments,
             self.limits,
             now_ms,
-            window_lsn=window.lsn,
+            window_lsn=self._window_lsn(now_ms),
             position=position,
             carried_bytes=self._carried_bytes(segments[0].start.lsn),
             old_lsn=self._state.age.older_than(self.limits.ms).lsn,
@@ -228,11 +287,12 @@ class LogTrimmer:
             offsets.keep_all(self._state.timers.pending)
         return int(sum(each * len(offsets) for _, each, offsets in self._carried))
 
-    async def _trim(self, deletable: Sequence[SegmentInfo]) -> None:
+    async def _trim(self, deletable: Sequence[SegmentInfo], now_ms: int) -> None:
         cut = deletable[-1].end
-        # Fail before carrying anything if the views cannot be saved.
-        self._may_save(cut)
         cancelled = self._state.timers.cancelled.between(0, cut.offset)
+        if self._upgraded:
+            self._state.dedup.endings.slide(self._window_lsn(now_ms))
+            cancelled.discard_all(self._state.dedup.endings.below(cut.offset))
         # A maximum-size batch grows slightly in a CARRY record.
         largest = self._record_bytes + self._record_bytes // 4
         budget = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
@@ -241,7 +301,7 @@ class LogTrimmer:
         await self._rewrite_received()
         self._check_settings()
         await self._write(partial(GroupsProposal, cut, self._window_ms, self._record_bytes))
-        while self._may_save(cut) and not self._stopping:
+        while self._committer.has_space() and not self._stopping:
             reached = self._state.dedup_expired_lsn
             await self._committer.save_views()
             # Ids must expire while their records exist, which can take several checkpoints.
@@ -284,7 +344,7 @@ class LogTrimmer:
                     raise Overloaded(
                         "the disk filled up while copying still-needed events out of old segments"
                     )
-                await self._write(partial(CarryProposal, step))
+                await self._write(partial(CarryProposal, step, self._upgraded))
                 carried.add_many(step.offsets)
                 nbytes += step.nbytes
             await trio.sleep(_PAUSE_S)
@@ -310,17 +370,6 @@ class LogTrimmer:
         if error is not None:
             raise error
 
-    def _may_save(self, cut: Point) -> bool:
-        """Tell whether there is disk space for a checkpoint.
-
-        Raises:
-            Overloaded: there is no space, and deleting the segments requires a new checkpoint.
-        """
-        has_space = self._committer.has_space()
-        if not has_space and self._state.saved_lsn < cut.lsn:
-            raise Overloaded("there is no disk space for the checkpoint that must precede deletion")
-        return has_space
-
     async def _drop_obsolete(self, prefix: Prefix) -> None:
         """Forget the cancelled offsets and index entries that belong to deleted segments.
 
@@ -328,7 +377,7 @@ class LogTrimmer:
         segments exist. Entries left behind by a crash or a full disk are harmless.
         """
         # Match the views that a rebuild from the remaining log would give.
-        self._state.timers.cancelled.discard_all(prefix.cancels)
+        self._state.timers.forget_cancelled(prefix.cancels, self._log.start_lsn)
         if self._committer.has_space():
             await self._threads.run(self._state.carried.forget, prefix.carries)
 

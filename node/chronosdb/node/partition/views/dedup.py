@@ -1,20 +1,24 @@
 """The dedup index, which maps message ids to offsets.
 
-An id is known for the dedup window after its publish, measured in log time, and for as long as its
-event is pending. Ids applied since the last checkpoint are in memory; older ones are in tables
-(`id_table.py`, `id_catalog.py`). If an id was reused, its highest offset counts.
+An id is *reserved* for the dedup window after its publish, measured in log time, and for as long as
+its event is pending. It stays *known* for the window after the event fired or was cancelled
+(`endings.py`). `Staging.is_duplicate` says what either means for a publish.
+
+Ids applied since the last checkpoint are in memory; older ones are in tables (`id_table.py`,
+`id_catalog.py`). If an id was reused, its highest offset counts.
 Client-generated ids ascend, so ids above the highest saved one skip the tables.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import msgspec
 import numpy as np
 
+from chronosdb.node.partition.views.endings import Endings
 from chronosdb.node.partition.views.id_catalog import Catalog, Retained
 from chronosdb.node.partition.views.id_table import (
     NO_FILTER,
@@ -29,6 +33,7 @@ from chronosdb.wal import KeyValue
 
 #: The key of the catalog, and the prefix of the tables' keys.
 _TABLES: Final = b"ids:"
+_ENDINGS: Final = b"ended:"
 #: Version 0.1.0 wrote a row per id. Each checkpoint moves some of them into its table.
 _LEGACY: Final = b"id:"
 _LEGACY_BATCH: Final = 65_536
@@ -54,8 +59,15 @@ class DedupIndex:
         store: KeyValue,
         pending: Callable[[], PendingSet],
         reserve: Callable[[Sequence[int]], int] = len,
+        is_stored: Callable[[int], bool] = lambda _: True,
     ) -> None:
-        """Create an empty index. Given filter sizes, `reserve` says how many may be in memory."""
+        """Create an empty index.
+
+        Given filter sizes, `reserve` says how many may be in memory. Given an offset, `is_stored`
+        says whether the log still holds that event.
+        """
+        self.endings = Endings(store.namespaced(_ENDINGS))
+        self._is_stored = is_stored
         self._tables = store.namespaced(_TABLES)
         self._legacy = store.namespaced(_LEGACY)
         self._pending = pending
@@ -70,9 +82,12 @@ class DedupIndex:
         self._saved = self._next = _Saved(Catalog(), Retained(0, PendingSet()), {})
         #: Events below this offset are outside the window.
         self.floor = 0
+        #: The keys of the endings that the running checkpoint deletes.
+        self._passed_spans: list[bytes] = []
 
     def load(self) -> None:
         """Load the last checkpoint, whose pending events must be loaded already."""
+        self.endings.load()
         if (raw := self._tables.get(b"")) is not None:
             catalog = _decode_catalog(raw)
         else:
@@ -92,7 +107,7 @@ class DedupIndex:
         self._highest_unsaved = max(self._highest_unsaved, max(offsets, default=b""))
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
-        """Look up the offset of each id. Return None instead of a list if all ids are new."""
+        """Look up the offset of each known id. Return None instead of a list if all are new."""
         found = self._newest(ids)
         return [self._inside(found.get(i)) for i in ids] if found else None
 
@@ -101,10 +116,22 @@ class DedupIndex:
 
         An expired id can still be found until a checkpoint drops it.
         """
-        return self._newest([message_id]).get(message_id)
+        offset = self._newest([message_id]).get(message_id)
+        return offset if offset is not None and self._is_stored(offset) else None
 
-    def begin_checkpoint(self, start: int) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to checkpoint, dropping the ids of ended events below offset `start`.
+    def is_reserved(self, offset: int) -> bool:
+        """Tell whether the event at `offset` is pending, or was published inside the window."""
+        return offset >= self.floor or offset in self._pending()
+
+    def restore(self, offsets: Mapping[bytes, int]) -> None:
+        """Add the ids of carried events that have ended, except those that were reused since."""
+        newest = self._newest(list(offsets))
+        self.add({i: offset for i, offset in offsets.items() if offset > newest.get(i, -1)})
+
+    def begin_checkpoint(self, start: int, window_lsn: int = 0) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows to checkpoint.
+
+        They omit the ids of events below offset `start` that ended below `window_lsn`.
 
         Iterating does blocking I/O. Delete the keys of `garbage` in the same write, then call
         `load_filters` and `end_checkpoint`.
@@ -113,13 +140,15 @@ class DedupIndex:
         self._writing, self._fresh = self._fresh, {}
         catalog = _decode_catalog(msgspec.msgpack.encode(self._saved.catalog))
         catalog.highest_id = max(catalog.highest_id, self._highest_unsaved)
+        spans, self._passed_spans = self.endings.begin_checkpoint(window_lsn)
         self._next = _Saved(catalog, self._retained(max(start, catalog.retained_from)), {})
-        return self._rows()
+        return chain(self._rows(), ((_ENDINGS + key, value) for key, value in spans))
 
     def garbage(self) -> Iterator[bytes]:
         """Yield the keys that earlier checkpoints have replaced. Does blocking I/O."""
         catalog = self._saved.catalog
         yield from map(_TABLES.__add__, catalog.garbage())
+        yield from map(_ENDINGS.__add__, self._passed_spans)
         if catalog.legacy is not None:
             yield from (_LEGACY + key for key, _ in self._legacy.scan(*catalog.legacy))
 
@@ -133,13 +162,22 @@ class DedupIndex:
             words = self._saved.filters.get(table, NO_FILTER)
             filters[table] = table.read_filter(self._tables) if words is NO_FILTER else words
 
+    @property
+    def lowest_retained(self) -> int:
+        """The lowest offset of an ended event whose id the running checkpoint keeps."""
+        start = self._next.retained.start
+        lowest = self.endings.below(start).min()
+        return start if lowest is None else lowest
+
     def end_checkpoint(self) -> None:
         """Switch to the checkpoint's tables, and free the ids that it has saved."""
         self._saved = self._next
         self._writing = {}
 
     def _retained(self, start: int) -> Retained:
-        return Retained(start, self._pending().between(0, start))
+        older = self.endings.below(start)
+        older.add_all(self._pending().between(0, start))
+        return Retained(start, older)
 
     def _rows(self) -> Iterator[tuple[bytes, bytes]]:
         catalog, retained, _ = self._next
@@ -180,6 +218,6 @@ class DedupIndex:
         return found and {i: offset for i, offset in found.items() if retained.has(offset)}
 
     def _inside(self, offset: int | None) -> int | None:
-        if offset is None or offset >= self.floor or offset in self._pending():
+        if offset is None or self.is_reserved(offset):
             return offset
-        return None
+        return offset if offset in self.endings and self._is_stored(offset) else None

@@ -66,7 +66,8 @@ class DedupExpiry:
         return Place(record.next_lsn, record.offset + record.offsets)
 
     def _tokens(self, start_lsn: int, stop_lsn: int) -> Iterator[bytes]:
-        passed = self._log.scan(max(start_lsn, self._log.start_lsn), stop_lsn)
+        first_lsn = self._log.start_lsn
+        passed = self._log.scan(max(start_lsn, first_lsn), max(stop_lsn, first_lsn))
         for record in records.flatten(passed):
             if record.kind == Kind.RECEIPT:
                 receipt = records.read_receipt(record)

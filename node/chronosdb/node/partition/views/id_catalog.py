@@ -70,7 +70,7 @@ class Catalog(msgspec.Struct, array_like=True):
     #: that replaces it has ended, so only later checkpoints may delete it.
     obsolete: list[tuple[Table, int]] = []
     last_number: int = 0
-    #: Ids of lower offsets have expired, unless their events were pending at this checkpoint.
+    #: Ids of lower offsets have expired, except those of pending and recently ended events.
     retained_from: int = 0
     #: No saved id is above this one.
     highest_id: bytes = b""

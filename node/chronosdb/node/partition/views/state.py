@@ -136,7 +136,7 @@ class PartitionState:
         self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory)
         self._dedup_memory = memory.dedup
         reserve = partial(memory.dedup.reserve, log_id)
-        self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve)
+        self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve, self._is_stored)
         self.receipts = Receipts(store.namespaced(_RECEIPTS))
         self.outbox = Outbox()
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
@@ -194,7 +194,7 @@ class PartitionState:
         self, record: Record, value: Stored | Fired | None, ids: Mapping[bytes, int] | None
     ) -> None:
         if record.kind in {Kind.PUBLISH, Kind.FIRE}:
-            self._apply_events(value or decode(record), ids)
+            self._apply_events(record, value or decode(record), ids)
         elif record.kind in {Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS}:
             self._apply_to_groups(record)
         elif record.kind == Kind.ATOMIC:
@@ -234,7 +234,9 @@ class PartitionState:
     def _apply_change(self, record: Record) -> None:
         match record.kind:
             case Kind.CANCEL:
-                self.timers.cancel(records.read_cancel(record))
+                offsets = records.read_cancel(record)
+                self.timers.cancel(offsets)
+                self.dedup.endings.add(offsets, record)
             case Kind.MOVE:
                 self.timers.move(records.read_due(record))
             case Kind.CARRY:
@@ -244,7 +246,7 @@ class PartitionState:
                 self.receipts.add(receipt.token, receipt.result)
             case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED:
                 self.outbox.apply(record)
-            case Kind.EPOCH:
+            case Kind.EPOCH | Kind.SEAL:
                 pass
             case _:
                 raise UnknownRecord(record)
@@ -262,9 +264,11 @@ class PartitionState:
         """Apply a CARRY record, which holds events copied out of expired segments.
 
         The events' new location is indexed. When the state is being rebuilt from the log, pending
-        events also get their timers and message ids back.
+        events also get their timers back, and all events their message ids.
         """
         self.carried.add(carry)
+        if not carry.pending.all():
+            self._restore_ended(carry)
         offsets = carry.offsets[carry.pending]
         known = self.timers.pending.filter(offsets)
         if known is None:
@@ -274,6 +278,18 @@ class PartitionState:
         self.dedup.add({ids[i]: int(carry.offsets[i]) for i in new.tolist()})
         published = np.frombuffer(carry.batch.due, np.int64)
         self.timers.restore(Due(carry.due_ms[new], carry.offsets[new]), published[new])
+
+    def _restore_ended(self, carry: Carry) -> None:
+        offsets, ids = carry.offsets, carry.batch.ids()
+        self.timers.keep_cancelled(carry.start, offsets[carry.cancelled])
+        # The others are known from their PUBLISH record.
+        orphans = ~carry.pending & (offsets < self._log.start_offset)
+        self.dedup.restore({ids[i]: int(offsets[i]) for i in np.flatnonzero(orphans).tolist()})
+        moved = orphans & (carry.due_ms != np.frombuffer(carry.batch.due, np.int64))
+        self.timers.restore_ended(Due(carry.due_ms[moved], offsets[moved]))
+
+    def _is_stored(self, offset: int) -> bool:
+        return offset >= self._log.start_offset or self.carried.find(offset) is not None
 
     def recover(self, committed_lsn: int | None = None, save_every: int = _SAVE_EVERY) -> int:
         """Load the last checkpoint, replay the log, and return the number of records applied.
@@ -348,7 +364,9 @@ class PartitionState:
         them.
         """
         self._window_ms = window_ms
-        self.dedup.floor = self.window_at(log_ms, window_ms).offset
+        window = self.window_at(log_ms, window_ms)
+        self.dedup.floor = window.offset
+        self.dedup.endings.slide(window.lsn)
         self._log.release_files()
 
     def begin_checkpoint(self) -> Checkpoint:
@@ -372,7 +390,7 @@ class PartitionState:
         )
         counts, spent = self.timers.counts.begin_checkpoint(self.applied_lsn, self.timers.pending)
         puts = chain(
-            self.dedup.begin_checkpoint(reached.offset),
+            self.dedup.begin_checkpoint(reached.offset, window.lsn),
             _prefixed(_RECEIPTS, self.receipts.begin_checkpoint()),
             _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
             _prefixed(_TIMERS, counts),
@@ -382,10 +400,8 @@ class PartitionState:
             [(_AGE_KEY, self.age.to_bytes())],
             [(_META_KEY, msgspec.msgpack.encode(meta))],
         )
-        stale = [
-            (_TIMERS + low, _TIMERS + high)
-            for low, high in (self.timers.stale_rows(), self.timers.ended_rows(reached.offset))
-        ]
+        ranges = self.timers.stale_rows(), self.timers.ended_rows(self.dedup.lowest_retained)
+        stale = [(_TIMERS + low, _TIMERS + high) for low, high in ranges]
         ended = [_GROUPS + name.encode() for name in self._ended - self.groups.keys()]
         self._ended.clear()
         return Checkpoint(
@@ -410,9 +426,12 @@ class PartitionState:
         self.saved_lsn = checkpoint.applied_lsn
         self._log.release_files()
 
-    def _apply_events(self, value: Stored | Fired, ids: Mapping[bytes, int] | None) -> None:
+    def _apply_events(
+        self, record: Record, value: Stored | Fired, ids: Mapping[bytes, int] | None
+    ) -> None:
         if isinstance(value, Fired):
             self.timers.fire(value.due)
+            self.dedup.endings.add(value.due.offsets, record)
         else:
             self.dedup.add(value.ids() if ids is None else ids)
             self.timers.publish(np.frombuffer(value.batch.due, np.int64), value.start)
@@ -451,6 +470,7 @@ class PartitionState:
             self._store.write((), [_META_KEY])
         self._store.delete_range(b"", b"\xff")
         self.timers.begin_rebuild()
+        self.dedup.endings.clear()
         self.carried.clear()
         self.groups.clear()
         self.outbox = Outbox()

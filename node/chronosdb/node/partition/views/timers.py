@@ -36,9 +36,11 @@ _STEP: Final = 32_768
 _PENDING_KEY: Final = b"pending"
 _CANCELLED_KEY: Final = b"cancelled"
 _MOVED_KEY: Final = b"moved"
+_KEPT_KEY: Final = b"kept"
 _ENDED: Final = b"over:"
 
 _decode_moved: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
+_decode_kept: Final = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
 class Timers:
@@ -60,6 +62,8 @@ class Timers:
         """Drop all in-memory timer state."""
         self.pending = PendingSet()
         self.cancelled = PendingSet()
+        #: The cancelled events that each CARRY record holds, by its LSN.
+        self._kept: dict[int, PendingSet] = {}
         self.counts = DueCounts(self._store)
         #: Rescheduled events that are still pending, and when they are due now.
         self.moved: dict[int, int] = {}
@@ -100,6 +104,27 @@ class Timers:
         self._incoming.append(due)
         moved = due.where(due.due_ms != published_due_ms)
         self.moved.update(zip(moved.offsets.tolist(), moved.due_ms.tolist(), strict=True))
+
+    def restore_ended(self, due: Due) -> None:
+        """Restate the last due times of rescheduled events that were copied after they ended."""
+        self._ended.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
+
+    def keep_cancelled(self, lsn: int, offsets: Int64s) -> None:
+        """Mark events as cancelled for as long as the CARRY record at `lsn` holds them."""
+        if len(offsets):
+            self.cancelled.add_many(offsets)
+            self._kept.setdefault(lsn, PendingSet()).add_many(offsets)
+
+    def forget_cancelled(self, cancels: PendingSet, start_lsn: int) -> None:
+        """Forget the cancelled events that a log from `start_lsn` on no longer mentions.
+
+        `cancels` holds the offsets of the deleted CANCEL records.
+        """
+        self.cancelled.discard_all(cancels)
+        for lsn in [lsn for lsn in self._kept if lsn < start_lsn]:
+            self.cancelled.discard_all(self._kept.pop(lsn))
+        for offsets in self._kept.values():
+            self.cancelled.add_all(offsets)
 
     def fire(self, due: Due) -> None:
         """Mark events as fired."""
@@ -303,6 +328,8 @@ class Timers:
         self.pending = PendingSet.from_bytes(raw)
         self.cancelled = PendingSet.from_bytes(self._stored(_CANCELLED_KEY))
         self.moved = _decode_moved(self._stored(_MOVED_KEY))
+        kept = _decode_kept(self._store.get(_KEPT_KEY) or msgspec.msgpack.encode({}))
+        self._kept = {lsn: PendingSet.from_bytes(offsets) for lsn, offsets in kept.items()}
         self._horizon_ms = BEGINNING_MS
 
     def recount(self, has_space: Callable[[], bool] = lambda: True) -> None:
@@ -329,7 +356,9 @@ class Timers:
     def begin_checkpoint(self, lsn: int) -> Iterator[tuple[bytes, bytes]]:
         """Return the key-value pairs to checkpoint. They stay in memory until `end_checkpoint`."""
         self._saving_ended, self._ended = self._ended, {}
+        kept = {lsn: offsets.to_bytes() for lsn, offsets in self._kept.items()}
         head = [
+            (_KEPT_KEY, msgspec.msgpack.encode(kept)),
             (_PENDING_KEY, self.pending.to_bytes()),
             (_CANCELLED_KEY, self.cancelled.to_bytes()),
             (_MOVED_KEY, msgspec.msgpack.encode(self.moved)),

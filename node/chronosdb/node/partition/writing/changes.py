@@ -72,11 +72,7 @@ class ChangeProposal:
         known = staging.find([self._message_id])
         if known is not None and known[0] is not None:
             return known[0]
-        offset = staging.state.dedup.last(self._message_id)
-        if offset is None or offset >= staging.state.index.log.start_offset:
-            return offset
-        # Ignore a stale row whose event has been deleted.
-        return None if staging.state.carried.find(offset) is None else offset
+        return staging.state.dedup.last(self._message_id)
 
     def _expiry(self, staging: Staging, offset: int) -> int | None:
         """Return when the event expires. Raises ReadNeeded if it must first be read from disk."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, TypeAlias
 
 import numpy as np
 
@@ -13,7 +13,7 @@ from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.changes import check_reschedule
-from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
+from chronosdb.node.partition.writing.staging import Existing, ReadNeeded, Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
@@ -23,13 +23,6 @@ from chronosdb.wire.event import check_expiry
 
 #: Bytes of fixed columns per event (see `chronosdb.wire.batch`).
 _ROW_BYTES: Final = 20
-
-
-class Existing(NamedTuple):
-    """The facts that an effect needs about the event that already has its message id."""
-
-    same_content: bool
-    expires_ms: int | None
 
 
 #: Results of disk reads, by the effect's index and the existing event's offset. A proposal keeps
@@ -109,9 +102,11 @@ class EffectPlan:
         """Add effect `i` to the plan. `offset` is that of the newest event with its id."""
         verb, due_ms, staging = self._verbs[i], self._due_ms[i], self._staging
         if verb == Verb.PUBLISH and offset is not None:
-            if not self._existing(i, offset).same_content:
+            duplicate = staging.is_duplicate(offset, self._existing(i, offset))
+            if duplicate is None:
                 raise ids_taken([self._ids[i].decode(errors="replace")])
-            return
+            if duplicate:
+                return
         if verb <= Verb.REPLACE:
             staging.limits.check_due(due_ms, staging.now_ms)
             if (expires_ms := self._batch.expires(i)) is not None:
@@ -142,7 +137,7 @@ class EffectPlan:
         return self._reads[i, offset]
 
     def _compare(self, i: int, batch: EventBatch, row: int) -> Existing:
-        return Existing(self._batch.same_content(i, batch, row), batch.expires(row))
+        return Existing.of(self._batch, i, batch, row)
 
     def _read_existing(self, known: list[int | None]) -> None:
         """Raise one ReadNeeded for all the existing events that are needed and not in memory."""

@@ -19,7 +19,7 @@ from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.state import GroupState
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
+from chronosdb.node.partition.writing.staging import Existing, ReadNeeded, Staging
 from chronosdb.sched import RetryRows, RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
@@ -74,8 +74,8 @@ class PublishProposal:
         return events if isinstance(events, EventBatch) else EventBatch(events.blob)
 
     @cached_property
-    def _same(self) -> dict[tuple[int, int], bool]:
-        """Whether event i equals the stored event at an offset, by (i, offset)."""
+    def _existing(self) -> dict[tuple[int, int], Existing]:
+        """How event i compares with the stored event at an offset, by (i, offset)."""
         return {}
 
     @cached_property
@@ -151,12 +151,11 @@ class PublishProposal:
         new: list[int] = []
         first_with: dict[bytes, int] = {}
         for i, (message_id, offset) in enumerate(zip(ids, known, strict=True)):
-            original = first_with.setdefault(message_id, i)
-            if offset is not None:
-                if not self._same[i, offset]:
-                    raise ids_taken(self._conflicts(ids, known, i))
+            if offset is not None and (duplicate := self._repeats(staging, i, offset)) is not False:
+                if duplicate is None:
+                    raise ids_taken(self._conflicts(staging, ids, known, i))
                 offsets.append(offset)
-            elif original != i:
+            elif (original := first_with.setdefault(message_id, i)) != i:
                 if not batch.same_content(i, batch, original):
                     raise ids_taken([_text(message_id)])
                 offsets.append(offsets[original])
@@ -167,7 +166,12 @@ class PublishProposal:
         self._placement = Placement(offsets[0], offsets, [i not in fresh for i in range(len(ids))])
         return (batch.select(new) if new else batch), [ids[i] for i in new]
 
-    def _conflicts(self, ids: list[bytes], known: list[int | None], first: int) -> list[str]:
+    def _repeats(self, staging: Staging, i: int, offset: int) -> bool | None:
+        return staging.is_duplicate(offset, self._existing[i, offset])
+
+    def _conflicts(
+        self, staging: Staging, ids: list[bytes], known: list[int | None], first: int
+    ) -> list[str]:
         """List the message ids that were reused with different content, for an error message.
 
         The search starts at index `first` of the batch. A long list is cut short.
@@ -176,7 +180,7 @@ class PublishProposal:
         bytes_left = _NAMED_BYTES
         for i in range(first, len(ids)):
             offset = known[i]
-            if offset is not None and not self._same[i, offset]:
+            if offset is not None and self._repeats(staging, i, offset) is None:
                 names.append(_text(ids[i]))
                 bytes_left -= len(ids[i])
                 if bytes_left <= 0:
@@ -192,13 +196,13 @@ class PublishProposal:
             # An offset of this write group may hold another event the next time: compare again.
             if (stored := staging.in_memory(offset)) is not None:
                 row = offset - stored.start
-                self._same[i, offset] = self._batch.same_content(i, stored.batch, row)
+                self._existing[i, offset] = Existing.of(self._batch, i, stored.batch, row)
             elif (i, offset) not in self._read:
                 cold.append((i, offset))
 
         def compare(first: int, page: Page) -> None:
             for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
-                self._same[i, offset] = self._batch.same_content(i, page.batch, row)
+                self._existing[i, offset] = Existing.of(self._batch, i, page.batch, row)
                 self._read.add((i, offset))
 
         if cold:

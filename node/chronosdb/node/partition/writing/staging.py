@@ -10,7 +10,7 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import numpy as np
 
@@ -25,6 +25,7 @@ from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
+from chronosdb.wire import EventBatch
 from chronosdb.wire.errors import ChronosError
 
 
@@ -34,6 +35,20 @@ class ReadNeeded(Exception):
     def __init__(self, read: Callable[[], Awaitable[None]]) -> None:
         super().__init__()
         self.read = read
+
+
+class Existing(NamedTuple):
+    """How a published event compares with the stored one that has its message id."""
+
+    same_content: bool
+    same_due: bool
+    #: That of the stored event.
+    expires_ms: int | None
+
+    @classmethod
+    def of(cls, published: EventBatch, i: int, stored: EventBatch, row: int) -> Existing:
+        same_due = published.due[i] == stored.due[row]
+        return cls(published.same_content(i, stored, row), same_due, stored.expires(row))
 
 
 @dataclass(slots=True)
@@ -99,6 +114,16 @@ class Staging:
         if known is None:
             return earlier
         return [e if e is not None else k for e, k in zip(earlier, known, strict=True)]
+
+    def is_duplicate(self, offset: int, existing: Existing) -> bool | None:
+        """Tell whether a publish repeats the event at `offset`, which has its id (guarantee I5).
+
+        None means a conflict. Once the id is no longer reserved, only the same event for the same
+        due time is a repeat, and any other is new.
+        """
+        if self.state.dedup.is_reserved(offset):
+            return existing.same_content or None
+        return existing.same_content and existing.same_due
 
     def has_group(self, name: str) -> bool:
         """Tell whether a consumer group exists, including staged changes."""
