@@ -37,6 +37,9 @@ _CATCH_UPS: Final = ("all", "latest", "none")
 class ScheduleWarning(UserWarning):
     """A schedule is valid, but will not always run at the local times that it suggests."""
 
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Schedule:
