@@ -64,6 +64,13 @@ class FrameDecoder:
     def _length_error(self, length: int) -> ProtocolError:
         if length == 0:
             return ProtocolError("received a frame of 0 bytes; a frame must hold one message")
+        start = length.to_bytes(LENGTH_BYTES, "big")
+        if start == b"HTTP":
+            return ProtocolError(
+                "this is an HTTP port; connect to the node's client port (9000 by default)"
+            )
+        if start in {b"GET ", b"HEAD", b"POST", b"PUT ", b"PATC", b"DELE"}:
+            return ProtocolError("send HTTP requests to the node's HTTP port (8080 by default)")
         return ProtocolError(
             f"received a frame of {length} bytes; at most {self.limit} are allowed"
         )

@@ -63,7 +63,9 @@ def test_every_visible_option_has_help() -> None:
 
 def test_an_unknown_command_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert run(["topics"]) is Exit.USAGE
-    assert capsys.readouterr().err.startswith("error: No such command 'topics'.")
+    assert capsys.readouterr().err.startswith(
+        "error: No such command 'topics'. Did you mean 'topic' or 'top'?"
+    )
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish"])

@@ -13,8 +13,8 @@ import click
 from click.shell_completion import shell_complete
 
 from chronosdb.client.administration.schedules import ScheduleWarning
-from chronosdb.client.cli.completion import COMPLETION_VARIABLE
-from chronosdb.client.cli.context import shared_options
+from chronosdb.client.cli.completion import COMPLETION_VARIABLE, offer_names
+from chronosdb.client.cli.context import SuggestingGroup, shared_options
 from chronosdb.client.cli.exits import Exit, outcome
 from chronosdb.client.cli.output import printable
 from chronosdb.client.cli.plugins import load_command
@@ -42,7 +42,7 @@ _BUILT_IN: Final = (
 )
 
 
-class LazyGroup(click.Group):
+class LazyGroup(SuggestingGroup):
     """A command group that imports built-in and plug-in commands on demand.
 
     The node package registers its commands in the entry point group `chronosdb.commands`.
@@ -52,10 +52,13 @@ class LazyGroup(click.Group):
         """List the built-in commands, then the plug-ins in name order."""
         return list(_entry_points())
 
-    def get_command(self, _ctx: click.Context, cmd_name: str) -> click.Command | None:
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Load a command by name. An import error is reported only when that command runs."""
         entry = _entry_points().get(cmd_name)
-        return None if entry is None else load_command(entry)
+        command = None if entry is None else load_command(entry)
+        if command is not None and ctx.resilient_parsing:  # A shell asks for completions.
+            offer_names(command, cmd_name)
+        return command
 
 
 def main() -> NoReturn:
@@ -122,7 +125,9 @@ def chronos(context: click.Context) -> None:
 def _invoke(argv: Sequence[str], overrides: dict[str, Any]) -> None:
     """Run the requested command, leaving error reporting and exit codes to the caller."""
     if completion_request := os.environ.get(COMPLETION_VARIABLE):
-        shell_complete(chronos, {}, "chronos", COMPLETION_VARIABLE, completion_request)
+        shell_complete(
+            chronos, {"obj": overrides}, "chronos", COMPLETION_VARIABLE, completion_request
+        )
         return
     with chronos.make_context("chronos", list(argv), obj=overrides) as context:
         chronos.invoke(context)

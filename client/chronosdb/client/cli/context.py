@@ -6,6 +6,7 @@ import functools
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field, fields
+from difflib import get_close_matches
 from typing import Any, Concatenate, Final, ParamSpec, Protocol, TypeVar
 
 import anyio
@@ -61,7 +62,7 @@ def pass_app(command: Callable[Concatenate[App, P], T]) -> Callable[P, T]:
 
     @functools.wraps(command)
     def with_app(*args: P.args, **kwargs: P.kwargs) -> T:
-        return command(_app(click.get_current_context()), *args, **kwargs)
+        return command(app_of(click.get_current_context()), *args, **kwargs)
 
     return with_app
 
@@ -75,7 +76,21 @@ class Command(click.Command):
         self.params.extend(p for p in shared_options(environment=False) if own.isdisjoint(p.opts))
 
 
-class Group(click.Group):
+class SuggestingGroup(click.Group):
+    """A command group that suggests similar commands, including those that it loads on demand."""
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        """Find the command that `args` begins with, or fail with a suggestion."""
+        name, names = args[0], self.list_commands(ctx)
+        similar = [] if name in names or ctx.resilient_parsing else get_close_matches(name, names)
+        if similar:
+            ctx.fail(f"No such command {name!r}. Did you mean {' or '.join(map(repr, similar))}?")
+        return super().resolve_command(ctx, args)
+
+
+class Group(SuggestingGroup):
     """A command group that accepts --server, --timeout and --json, as do its subcommands."""
 
     command_class = Command
@@ -135,7 +150,8 @@ def _remember(context: click.Context, option: click.Parameter, value: object) ->
         context.meta[f"{_META}{option.name}"] = value
 
 
-def _app(context: click.Context) -> App:
+def app_of(context: click.Context) -> App:
+    """Collect the shared options that were given at any level of the command line."""
     given = {
         key.removeprefix(_META): value
         for key, value in context.meta.items()

@@ -8,6 +8,7 @@ from typing import Final
 import click
 
 from chronosdb.client.runtime.errors import leaf_exceptions
+from chronosdb.wire.advice import reworded
 from chronosdb.wire.errors import ChronosError
 
 
@@ -58,7 +59,8 @@ def outcome(error: BaseException) -> tuple[Exit, str]:
             return Exit.INTERRUPTED, ""
         if isinstance(cause, BrokenPipeError):
             return Exit.BROKEN_PIPE, ""
-    return _explain(causes[0])
+    code, message = _explain(causes[0])
+    return code, reworded(message, "shell")
 
 
 def _explain(error: BaseException) -> tuple[Exit, str]:

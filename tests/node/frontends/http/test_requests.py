@@ -1,6 +1,7 @@
 """Errors and limits that apply to all HTTP requests."""
 
 from dataclasses import replace
+from functools import partial
 from itertools import cycle
 
 import pytest
@@ -32,6 +33,8 @@ MISTAKES = [
     ("POST /events", '{"payload": "", "id": 1, "message_id": 1}', 400, "only one of message_id"),
     ("POST /events", '{"payload": "", "id": 1.5}', 400, "got `float`"),
     ("POST /events", '{"payload": "", "key": true}', 400, "got `bool`"),
+    ("POST x/events", '{"payload": ""}', 404, "create it first with PUT /api/v1/topics/"),
+    ("POST /events", '{"payload": "", "key": ""}', 400, "leave it out for no key"),
     ("DELETE /event", "", 400, "`message_id`"),
     ("PATCH ?", '{"settings": {"max_attempts": "5m"}}', 400, "not a whole number"),
     ("PATCH ?", '{"settings": {"ack_timeout_ms": "5 parsecs"}}', 400, "invalid ack_timeout_ms"),
@@ -145,3 +148,20 @@ async def test_a_node_of_the_previous_release_is_sent_no_new_request(autojump_cl
     for refusal in (await api.get(EVENTS, 409), await api.post("/topics/t/groups/g/pull", 409)):
         assert "upgrade" in refusal["detail"]
     await nodes.stop()
+
+
+async def test_advice_is_given_in_the_terms_of_http(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        await api.post(EVENTS, id="a", payload="", after=60, expires_after=60)
+        schedule = partial(api.put, "/schedules/s", 400, topic="t", payload="")
+        for problem, ending in (
+            (
+                await api.post(EVENTS, 409, id="a", payload="x"),
+                "?replace=true to replace the event",
+            ),
+            (await api.patch(f"{EVENTS}/a", 400, after="1d"), "again with ?replace=true"),
+            (await api.post(EVENTS, 400, payload="", expires_after=1912345678), "use expires_at"),
+            (await schedule(cron="@every 5m"), "an interval as every"),
+            (await schedule(cron="TZ=UTC * * * * *"), "as tz, not in the cron expression"),
+        ):
+            assert problem["detail"].endswith(ending)

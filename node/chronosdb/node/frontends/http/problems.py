@@ -9,6 +9,7 @@ from typing import Any, Final
 import msgspec
 
 from chronosdb.node.frontends.http.asgi import Send
+from chronosdb.wire.advice import reworded
 from chronosdb.wire.errors import ChronosError
 
 PROBLEM_JSON: Final = "application/problem+json"
@@ -63,7 +64,7 @@ class HttpError(Exception):
         status = _STATUS_BY_CODE.get(error.code, 503 if error.retryable else 500)
         if "needs" in error.details:
             status = 403
-        return cls(status, error.code, error.message, details=error.details)
+        return cls(status, error.code, reworded(error.message, "http"), details=error.details)
 
     async def respond(self, send: Send) -> None:
         """Send the error response."""

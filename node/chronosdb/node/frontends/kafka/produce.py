@@ -15,6 +15,7 @@ from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
 from chronosdb.node.frontends.kafka.record_decoder import InvalidRecord, RecordDecoder, open_batch
 from chronosdb.node.frontends.kafka.record_format import BatchHeader
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.wire.advice import reworded
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_FRAME_BYTES
 from chronosdb.wire.text import printable, quoted
@@ -157,7 +158,7 @@ class _Production:
     def _fail(self, topic: str, result: Response, error: ChronosError) -> None:
         self._error = error
         result["error_code"] = _CODES.get(type(error)) or code_of(error)
-        result["error_message"] = message = error.message[:1024]
+        result["error_message"] = message = reworded(error.message, "kafka")[:1024]
         if isinstance(error, InvalidRecord):
             result["record_errors"] = [
                 {"batch_index": error.index, "batch_index_error_message": message}
