@@ -31,8 +31,11 @@ RUNTIME = [requirement_name(line) for line in pyproject()["project"]["dependenci
 TESTING = [
     requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["testing"]
 ]
-KAFKA = [
-    requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["kafka"]
+#: The extras that the product itself imports.
+OPTIONAL = [
+    requirement_name(line)
+    for extra in ("kafka", "reload")
+    for line in pyproject()["project"]["optional-dependencies"][extra]
 ]
 #: Optional libraries that only bench/ uses.
 MEASURING = [
@@ -80,7 +83,7 @@ def test_the_document_lists_exactly_the_declared_dependencies() -> None:
     assert sorted(rows()) == sorted(RUNTIME + DEVELOPMENT + MEASURING)
 
 
-@pytest.mark.parametrize("library", [*RUNTIME, *KAFKA, "pytest"])
+@pytest.mark.parametrize("library", [*RUNTIME, *OPTIONAL, "pytest"])
 def test_a_library_is_imported_where_the_document_allows(library: str) -> None:
     """The table's third column lists the files that may import the library."""
     module = MODULES.get(library, library)
@@ -98,7 +101,7 @@ def test_a_benchmark_library_is_imported_where_the_document_allows(library: str)
 
 
 def test_nothing_undeclared_is_imported() -> None:
-    known = {MODULES.get(name, name) for name in [*RUNTIME, *TESTING, *KAFKA]} | set(
+    known = {MODULES.get(name, name) for name in [*RUNTIME, *TESTING, *OPTIONAL]} | set(
         sys.stdlib_module_names
     )
     undeclared = {path: names - known - {"chronosdb"} for path, names in imports().items()}
@@ -117,8 +120,8 @@ def test_the_client_distribution_declares_what_the_client_imports() -> None:
     assert client["version"] == full["version"]
 
 
-def test_the_testing_and_kafka_extras_are_part_of_the_development_group() -> None:
-    assert set(TESTING + KAFKA) <= set(DEVELOPMENT)
+def test_the_testing_and_optional_extras_are_part_of_the_development_group() -> None:
+    assert set(TESTING + OPTIONAL) <= set(DEVELOPMENT)
 
 
 def test_every_dependency_is_locked_with_hashes() -> None:

@@ -12,6 +12,9 @@ from tests.tidy.repository import EVERYTHING, SOURCES, pyproject, read
 
 #: The files that may touch the outside world, and why.
 SEAMS = {
+    "client/chronosdb/client/cli/worker/monitoring.py": "the worker's HTTP listener",
+    "client/chronosdb/client/cli/worker/pool.py": "the worker's processes",
+    "client/chronosdb/client/cli/worker/process.py": "the wait for a node, outside the event loop",
     "client/chronosdb/client/runtime/asyncio_stream.py": "the client's sockets on asyncio",
     "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
     "client/chronosdb/client/runtime/threads.py": "the client's threads",

@@ -21,7 +21,9 @@ from chronosdb.client.results import PublishResult, StoredEvent
 from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.client.transaction import Transaction
-from chronosdb.client.worker.handler import Job
+from chronosdb.client.worker.consumer import WorkerStuck
+from chronosdb.client.worker.handler import CallReport, Job
+from chronosdb.client.worker.supervisor import WorkerStatus
 from chronosdb.client.worker.worker import Worker
 from chronosdb.wire.errors import (
     AuthError,
@@ -57,6 +59,7 @@ __all__ = [
     "AuthAdmin",
     "AuthError",
     "BufferedPublisher",
+    "CallReport",
     "ChangeResult",
     "ChronosError",
     "Client",
@@ -101,5 +104,7 @@ __all__ = [
     "Transaction",
     "UserInfo",
     "Worker",
+    "WorkerStatus",
+    "WorkerStuck",
     "connect",
 ]

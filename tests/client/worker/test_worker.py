@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import sys
-import threading
 import time
 from contextlib import asynccontextmanager
 from contextvars import ContextVar
@@ -125,22 +124,6 @@ async def test_a_timeout_cancels_the_call_and_counts_as_a_failure(db) -> None:
     await run_for(70, worker_of(handle, timeout=30), db)
     assert spans == pytest.approx([30, 30])
     assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 30 s"])
-
-
-async def test_a_thread_that_timed_out_takes_no_event_until_it_returns(db) -> None:
-    unblock = threading.Event()
-
-    def handle() -> None:
-        unblock.wait(30)
-
-    await db.update_topic("t", max_attempts=1)
-    await db.publish_many("t", [Event(payload=b"")] * 3)
-    async with worker_of(handle, timeout=0.1).running(db):
-        await trio.sleep(0.4)
-        while not (await outcome(db))[1]:  # noqa: ASYNC110
-            await trio.sleep(0.01)
-        assert len((await outcome(db))[1]) == 1
-        unblock.set()
 
 
 async def test_the_rate_limit_spaces_calls_and_does_not_delay_stopping(db) -> None:

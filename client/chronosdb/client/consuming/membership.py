@@ -69,6 +69,11 @@ class Membership:
         self.acks = BackgroundAcks(self.attached)
         inbox.activity.on_return = self._changed.fire
 
+    @property
+    def connected(self) -> bool:
+        """Whether some node has confirmed the subscription on its current connection."""
+        return self._confirmed(any)
+
     def begin(self, tasks: TaskGroup) -> None:
         """Start the background task that keeps this consumer in its group until it leaves.
 

@@ -91,6 +91,11 @@ class Subscription:
         """Whether the subscription yields no more events."""
         return self._inbox.closed
 
+    @property
+    def connected(self) -> bool:
+        """Whether the subscription is open, and some node can deliver to it now."""
+        return not self.closed and self._membership.connected
+
     def batches(self, max_events: int = 500) -> AsyncIterator[DeliveryBatch]:
         """Iterate over batches of up to `max_events` deliveries, without waiting to fill one.
 

@@ -52,6 +52,11 @@ def _run_with_own_hub(gevent: Any, function: Callable[[], None]) -> None:
         gevent.get_hub().destroy(destroy_loop=True)  # Closes the hub's file descriptors.
 
 
+def thread_id() -> int:
+    """Return the calling thread's key in `sys._current_frames()`."""
+    return threading.get_ident()
+
+
 def new_lock() -> AbstractContextManager[object]:
     """Return a lock for threads, or for greenlets under gevent."""
     return threading.Lock()

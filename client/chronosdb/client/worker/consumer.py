@@ -5,63 +5,106 @@ from __future__ import annotations
 import asyncio
 import logging
 import traceback
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress
 from typing import Final
 
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled, current_token
 
-from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.runtime.errors import leaf_exceptions
-from chronosdb.client.sync.bridge import Bridge
-from chronosdb.client.worker.handler import Handler, Invoke, Middleware, with_middleware
+from chronosdb.client.worker.handler import CallReport, Handler, Outcome
 from chronosdb.client.worker.handler_thread import HandlerThread
+from chronosdb.client.worker.slot import UNWIND_S, Slot
 from chronosdb.wire.errors import ChronosError
 
 #: It has no NullHandler, so that failures reach stderr even if logging is not configured.
 log: Final = logging.getLogger("chronosdb.worker")
 
+#: A call that still runs this long after its timeout has ignored its cancellation.
+_STUCK_S: Final = UNWIND_S + 2.0
+
+
+class WorkerStuck(RuntimeError):
+    """A worker has stopped because too many of its threads hang. Restart the process."""
+
 
 class Consumer:
     """One handler's calls. `serve` runs in as many tasks as the handler's concurrency."""
 
-    def __init__(self, handler: Handler, middleware: Sequence[Middleware]) -> None:
+    def __init__(
+        self,
+        handler: Handler,
+        new_slot: Callable[[], Slot],
+        on_start: Callable[[], None] | None,
+        on_call: Callable[[CallReport], None] | None,
+    ) -> None:
         self._handler = handler
-        self._middleware = middleware
+        self._new_slot = new_slot
+        self._on_start = on_start
+        self._on_call = on_call
         self._now = current_token().backend_class.current_time
         #: The deadline of each running call, earliest first.
-        self._running: dict[anyio.CancelScope, float] = {}
+        self._running: dict[Slot, float] = {}
+        #: Replaced threads, whose calls had not returned when last checked.
+        self._lost: list[HandlerThread] = []
 
-    async def serve(self, events: AsyncIterator[Delivery], db: Client, bridge: Bridge) -> None:
-        """Handle one event at a time until the subscription is closed."""
-        handler = self._handler
-        with closing(HandlerThread(handler, bridge, db)) as thread:
-            direct: Invoke = thread.invoke if handler.threaded else lambda e: handler.call(e, db)
-            invoke = with_middleware(direct, handler, self._middleware)
-            with suppress(StopAsyncIteration):
-                while True:
-                    await self._serve_until_failure(events, invoke, thread)
+    @property
+    def busy(self) -> bool:
+        """Whether a call is running."""
+        return bool(self._running)
 
-    async def _serve_until_failure(
-        self, events: AsyncIterator[Delivery], invoke: Invoke, thread: HandlerThread
-    ) -> None:
-        """Handle events in one cancel scope, because a new scope costs a third of an empty call."""
-        event, error = None, None
+    @property
+    def stuck(self) -> bool:
+        """Whether a call has outlived its timeout and cannot be interrupted or replaced."""
+        return any(at_s + _STUCK_S < self._now() for at_s in self._running.values())
+
+    @property
+    def lost_threads(self) -> int:
+        """The number of threads that are still in a call that timed out."""
+        self._lost = [thread for thread in self._lost if thread.busy]
+        return len(self._lost)
+
+    async def serve(self, events: AsyncIterator[Delivery]) -> None:
+        """Handle one event at a time until the subscription is closed.
+
+        Raises:
+            WorkerStuck: more than `max_lost_threads` threads hang.
+        """
+        with suppress(StopAsyncIteration):
+            while True:
+                with closing(self._new_slot()) as slot:
+                    await self._serve_until_timeout(events, slot)
+                if slot.thread is not None:
+                    self._lost.append(slot.thread)
+                    if self.lost_threads > self._handler.max_lost_threads:
+                        raise WorkerStuck(
+                            f"{len(self._lost)} threads of {self._handler.name} hang in calls that"
+                            f" timed out, and max_lost_threads is {self._handler.max_lost_threads}:"
+                            " restart the process, and give the handler's requests timeouts"
+                        )
+
+    async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
+        event, error, started_s = None, None, 0.0
         try:
-            with anyio.CancelScope() as scope:
-                while error is None and not scope.cancel_called:
-                    if self._handler.threaded:
-                        await thread.idle()
-                    event = await anext(events)
-                    error = await self._call(invoke, event, scope)
-            if scope.cancelled_caught:
-                timeout_s = self._handler.timeout_s
-                error = TimeoutError(f"the handler exceeded its timeout of {timeout_s:g} s")
-            if event is not None and error is not None:
-                await self._fail(event, error)
+            with slot.scope:
+                while True:
+                    event, error = await anext(events), None
+                    error = await self._call(slot, event, started_s := self._now())
+                    if slot.expired:
+                        break
+                    if self._on_call is not None:
+                        self._report(event, started_s, _outcome(error))
+                    if error is not None:
+                        await self._fail(event, error)
+            assert event is not None
+            # Middleware may replace the timeout with another error, but not with success.
+            timed_out = slot.timed_out or slot.scope.cancelled_caught
+            self._report(event, started_s, "timeout" if timed_out else _outcome(error))
+            if timed_out or error is not None:
+                await self._fail(event, error or slot.error())
         finally:
             if event is not None and not event.settled:
                 event.release()
@@ -71,32 +114,46 @@ class Consumer:
         while True:
             now_s = self._now()
             next_s = now_s + self._handler.timeout_s
-            for scope, deadline_s in self._running.items():
+            for slot, deadline_s in self._running.items():
                 if deadline_s > now_s:
                     next_s = deadline_s
                     break
-                scope.cancel()
+                if not slot.expired:
+                    slot.expire(now_s)
             await anyio.sleep_until(next_s)
 
-    async def _call(
-        self, invoke: Invoke, event: Delivery, scope: anyio.CancelScope
-    ) -> BaseException | None:
+    async def _call(self, slot: Slot, event: Delivery, now_s: float) -> BaseException | None:
         """Call the handler and ack the event, or return the handler's exception."""
         event.keep_alive()
-        self._running[scope] = self._now() + self._handler.timeout_s
+        self._running[slot] = now_s + self._handler.timeout_s
+        if self._on_start is not None:
+            self._on_start()
         try:
-            await invoke(event)
+            await slot.invoke(event)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - fails only this event
             return error
-        except asyncio.CancelledError as error:
-            if (task := asyncio.current_task()) is None or task.cancelling():
-                raise
-            return error  # The handler awaited something else that was cancelled.
+        except BaseException as error:
+            if isinstance(error, asyncio.CancelledError) and not _is_cancelling():
+                return error  # The handler awaited something else that was cancelled.
+            slot.interrupted(error)
+            raise
         finally:
-            del self._running[scope]
-        if not event.settled:
+            del self._running[slot]
+        if not event.settled and not slot.timed_out:
             event.ack_nowait()
         return None
+
+    def _report(self, event: Delivery, started_s: float, outcome: Outcome) -> None:
+        if self._on_call is None:
+            return
+        handler, lateness_s = self._handler, None
+        if event.attempt == 1:
+            started_ms = event._chunk.attachment.clock.at(started_s)  # noqa: SLF001 - not public
+            lateness_s = max(started_ms - event.schedule_ts, event.lateness_ms) / 1000
+        duration_s = self._now() - started_s
+        self._on_call(
+            CallReport(handler.topic, handler.group, handler.name, outcome, duration_s, lateness_s)
+        )
 
     async def _fail(self, event: Delivery, error: BaseException) -> None:
         """Log a failed call, and retry or dead-letter its event."""
@@ -121,3 +178,18 @@ class Consumer:
         if not event.settled:  # Includes a rejection that the node is too old for.
             with suppress(ChronosError):
                 await event.nack(delay, reason)
+
+
+def _is_cancelling() -> bool:
+    return (task := asyncio.current_task()) is None or task.cancelling() > 0
+
+
+def _outcome(error: BaseException | None) -> Outcome:
+    match [] if error is None else list(leaf_exceptions(error)):
+        case []:
+            return "ok"
+        case [Reject()]:
+            return "reject"
+        case [RetryLater()]:
+            return "retry"
+    return "error"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeAlias
+from typing import Any, Literal, TypeAlias, TypeVar
 
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.worker.signature import Source
@@ -27,12 +27,14 @@ class Handler:
     credits: int
     timeout_s: float
     rate: float | None
+    max_lost_threads: int
 
 
 @dataclass(frozen=True, slots=True)
 class Job:
     """One call of a handler, as middleware sees it."""
 
+    #: A `SyncDelivery` in `def` middleware.
     event: Delivery
     topic: str
     group: str
@@ -40,18 +42,43 @@ class Job:
     handler: str
 
 
-Middleware: TypeAlias = Callable[[Job, Callable[[], Awaitable[object]]], Awaitable[object]]
+Outcome: TypeAlias = Literal["ok", "error", "timeout", "retry", "reject"]
+
+
+@dataclass(frozen=True, slots=True)
+class CallReport:
+    """A finished call of a handler, as `Worker.run` passes it to `on_call`."""
+
+    topic: str
+    group: str
+    handler: str
+    outcome: Outcome
+    duration_s: float
+    #: From the event's due time to the start of the call. None for a later attempt.
+    lateness_s: float | None
+
+
+#: `function(job, call_next)`. Both functions are `async def`, or neither is.
+Middleware: TypeAlias = Callable[[Job, Callable[[], Any]], object]
 Invoke: TypeAlias = Callable[[Delivery], Awaitable[object]]
+T = TypeVar("T")
 
 
-def with_middleware(invoke: Invoke, handler: Handler, middleware: Sequence[Middleware]) -> Invoke:
-    """Wrap the calls of a handler in middleware, with the first one outermost."""
+def with_middleware(
+    invoke: Callable[[Any], T], handler: Handler, middleware: Sequence[Middleware]
+) -> Callable[[Any], T]:
+    """Wrap the calls of a handler in middleware of its own kind, with the first one outermost."""
 
-    def wrapped(event: Delivery) -> Awaitable[object]:
+    def wrapped(event: Any) -> Any:
         job = Job(event, handler.topic, handler.group, handler.name)
-        call_next = partial(invoke, event)
+        call_next: Callable[[], object] = partial(invoke, event)
         for layer in reversed(middleware):
             call_next = partial(layer, job, call_next)
         return call_next()
 
     return wrapped if middleware else invoke
+
+
+def timeout_error(handler: Handler) -> TimeoutError:
+    """Return the error of a call that exceeded the handler's timeout."""
+    return TimeoutError(f"the handler exceeded its timeout of {handler.timeout_s:g} s")

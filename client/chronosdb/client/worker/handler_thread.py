@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Sequence
 from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
+from types import TracebackType
 
 import anyio
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
-from chronosdb.client.runtime.threads import Promise, forget_async_library, new_queue, start_daemon
+from chronosdb.client.runtime.threads import (
+    Promise,
+    forget_async_library,
+    new_queue,
+    start_daemon,
+    thread_id,
+)
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.client.sync.bridge import Bridge
-from chronosdb.client.worker.handler import Handler
+from chronosdb.client.worker.handler import Handler, Middleware, timeout_error, with_middleware
 
 
 class HandlerThread:
@@ -24,8 +32,11 @@ class HandlerThread:
     Unlike the threads of a pool, it cannot keep the process alive after the grace period.
     """
 
-    def __init__(self, handler: Handler, bridge: Bridge, db: Client) -> None:
+    def __init__(
+        self, handler: Handler, middleware: Sequence[Middleware], bridge: Bridge, db: Client
+    ) -> None:
         self._handler = handler
+        self._layers = with_middleware(self._call_handler, handler, middleware)
         self._bridge = bridge
         self._db = SyncClient(bridge, db)
         self._wait = db._seams.wait_for_thread  # noqa: SLF001 - not part of the public API
@@ -33,6 +44,14 @@ class HandlerThread:
         self._calls: SimpleQueue[Callable[[], None] | None] = new_queue()
         #: Set when the latest call has returned; None before the first call.
         self._returned: anyio.Event | None = None
+        self._ident = 0
+        #: Set when the running call has exceeded its timeout. The thread then takes no other.
+        self.timed_out = False
+
+    @property
+    def busy(self) -> bool:
+        """Whether a call is running."""
+        return self._returned is not None and not self._returned.is_set()
 
     async def invoke(self, event: Delivery) -> object:
         """Call the handler in the thread. Cancellation leaves the call running."""
@@ -44,29 +63,44 @@ class HandlerThread:
         await self._wait(returned)
         return result.wait()
 
-    async def idle(self) -> None:
-        """Wait until a call that timed out has returned."""
-        if self._returned is not None and not self._returned.is_set():
-            await self._wait(self._returned)
+    def traceback(self) -> TracebackType | None:
+        """Return where the running call is now."""
+        frame, trace = sys._current_frames().get(self._ident), None  # noqa: SLF001 - documented
+        while frame is not None and frame.f_code is not HandlerThread._call.__code__:
+            trace = TracebackType(trace, frame, frame.f_lasti, frame.f_lineno or 0)
+            frame = frame.f_back
+        return trace
 
     def close(self) -> None:
         """End the thread once its current call returns."""
         self._calls.put(None)
 
     def _serve(self) -> None:
+        self._ident = thread_id()
         for call in iter(self._calls.get, None):
             call()
 
     def _call(self, event: Delivery, result: Promise[object], returned: anyio.Event) -> None:
         forget_async_library()
         try:
-            value = self._handler.call(SyncDelivery(self._bridge, event), self._db)
+            value = _not_coroutine(self._layers(SyncDelivery(self._bridge, event)), "middleware")
         except BaseException as error:  # noqa: BLE001 - raised on the event loop
             result.fail(error)
         else:
-            if inspect.iscoroutine(value):
-                value.close()
-                result.fail(TypeError("the handler returned a coroutine: declare it `async def`"))
-            else:
-                result.resolve(value)
+            result.resolve(value)
         self._bridge.soon(returned.set)
+
+    def _call_handler(self, event: SyncDelivery) -> object:
+        """Call the handler. Middleware sees a late return as a timeout, and cannot retry it."""
+        if not self.timed_out:
+            value = _not_coroutine(self._handler.call(event, self._db), "handler")
+            if not self.timed_out:
+                return value
+        raise timeout_error(self._handler)
+
+
+def _not_coroutine(value: object, what: str) -> object:
+    if inspect.iscoroutine(value):
+        value.close()
+        raise TypeError(f"the {what} returned a coroutine: declare it `async def`")
+    return value

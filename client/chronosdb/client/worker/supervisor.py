@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Callable, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import anyio
@@ -15,19 +18,48 @@ from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
-from chronosdb.client.worker.consumer import Consumer, log
-from chronosdb.client.worker.handler import Handler, Middleware
+from chronosdb.client.worker.consumer import Consumer, WorkerStuck, log
+from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake
+from chronosdb.client.worker.signature import is_async
+from chronosdb.client.worker.slot import Slot
 from chronosdb.wire.errors import ChronosError
 
 #: A lease outlasts the handler's timeout by this long, so that the failure gets its reason.
 _LEASE_MARGIN_S: Final = 5.0
 
 
+@dataclass(frozen=True, slots=True)
+class WorkerStatus:
+    """The state of a worker, for health checks."""
+
+    #: Whether the worker runs and has joined all its groups.
+    ready: bool = False
+    #: Whether it is ready and not stuck, and can take events or is handling one.
+    healthy: bool = False
+    #: Whether an async call has ignored the cancellation at its timeout.
+    stuck: bool = False
+    #: The threads that are still in a call that timed out.
+    lost_threads: int = 0
+    #: The longest timeout of its handlers.
+    timeout_s: float = 0.0
+
+
 class Supervisor:
     """The owner of a running worker's subscriptions and tasks."""
 
-    def __init__(self, db: Client, middleware: Sequence[Middleware], grace_s: float) -> None:
+    def __init__(
+        self,
+        db: Client,
+        middleware: Sequence[Middleware],
+        grace_s: float,
+        max_events: int | None,
+        on_call: Callable[[CallReport], None] | None,
+    ) -> None:
+        self._events_left = max_events
+        self._on_call = on_call
+        self._consumers: list[Consumer] = []
+        self._timeout_s = 0.0
         self._db = db
         self._middleware = middleware
         self._grace_s = grace_s
@@ -40,13 +72,22 @@ class Supervisor:
         #: Encloses the handlers. Its deadline is the end of the grace period.
         self._scope = anyio.CancelScope()
         self._subscriptions: list[Subscription] = []
-        self._error: ChronosError | None = None
+        self._error: ChronosError | WorkerStuck | None = None
 
     def stop(self, grace_s: float | None = None) -> None:
         """Begin to drain, or shorten the grace period. Safe in any thread or signal handler."""
         for subscription in self._subscriptions:
             subscription.close()
         self._schedule(lambda: self._drain(self._grace_s if grace_s is None else grace_s))
+
+    def status(self) -> WorkerStatus:
+        """Return the current state."""
+        ready, consumers = bool(self._consumers), self._consumers
+        stuck = any(consumer.stuck for consumer in consumers)
+        receiving = all(subscription.connected for subscription in self._subscriptions)
+        healthy = ready and not stuck and (receiving or any(one.busy for one in consumers))
+        lost = sum(consumer.lost_threads for consumer in consumers)
+        return WorkerStatus(ready, healthy, stuck, lost, self._timeout_s)
 
     async def run(self, handlers: Sequence[Handler]) -> None:
         """Run the handlers until drained; raise the error of a subscription that failed."""
@@ -62,10 +103,13 @@ class Supervisor:
                 )
                 self._subscriptions.append(await stack.enter_async_context(subscription))
                 log.info("%s handles %s in group %s", handler.name, handler.topic, handler.group)
+                if not handler.threaded and not all(map(is_async, self._middleware)):
+                    log.warning("`def` middleware skips the `async def` handler %s", handler.name)
             self.ready.set()
             if not self._stopping.is_set():
                 with self._scope:
                     await self._consume(handlers)
+                self._consumers.clear()
                 if self._scope.cancelled_caught:
                     log.warning("the grace period is over: unfinished events were released")
         if self._error is not None:
@@ -81,22 +125,36 @@ class Supervisor:
             for handler, subscription in zip(handlers, self._subscriptions, strict=True):
                 subscription.supervised = True
                 events = Intake(subscription, handler.rate, self._stopping)
-                consumer = Consumer(handler, self._middleware)
+                new_slot = partial(
+                    Slot, handler, self._middleware, self._db, partial(Bridge, portal)
+                )
+                on_start = None if self._events_left is None else self._count_event
+                self._consumers.append(
+                    consumer := Consumer(handler, new_slot, on_start, self._on_call)
+                )
+                self._timeout_s = max(self._timeout_s, handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
                 for _ in range(handler.concurrency):
-                    tasks.start_soon(self._serve, consumer, events, Bridge(portal))
+                    tasks.start_soon(self._serve, consumer, events)
 
-    async def _serve(self, consumer: Consumer, events: Intake, bridge: Bridge) -> None:
+    async def _serve(self, consumer: Consumer, events: Intake) -> None:
         try:
-            await consumer.serve(events, self._db, bridge)
-        except ChronosError as error:
+            await consumer.serve(events)
+        except (ChronosError, WorkerStuck) as error:
             if self._error is None:
                 self._error = error
-                log.error("a subscription failed: %r", str(error))
+                log.error("the worker cannot go on: %r", str(error))
                 self._drain(self._grace_s)
 
+    def _count_event(self) -> None:
+        assert self._events_left is not None
+        self._events_left -= 1
+        if not self._events_left:
+            log.info("stopping: the event limit is reached")
+            self._drain(math.inf)  # Nothing waits for this stop, so no call is cut short.
+
     def _drain(self, grace_s: float) -> None:
-        if not self._stopping.is_set():
+        if not self._stopping.is_set() and grace_s < math.inf:
             log.info("stopping: running handlers have %g s to finish", grace_s)
         self._stopping.set()
         self._scope.deadline = min(self._scope.deadline, self._now() + grace_s)

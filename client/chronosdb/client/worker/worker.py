@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import inspect
 import math
+import sys
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, contextmanager, nullcontext
 from typing import Final, TypeVar
@@ -18,10 +20,10 @@ from chronosdb.client.arguments import (
 )
 from chronosdb.client.client import Client
 from chronosdb.client.runtime.background import background_tasks
-from chronosdb.client.worker.handler import Handler, Middleware
+from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.client.worker.signature import bind, is_async
-from chronosdb.client.worker.supervisor import Supervisor
+from chronosdb.client.worker.supervisor import Supervisor, WorkerStatus
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time
 
@@ -33,6 +35,8 @@ _MAX_CONCURRENCY: Final = 10_000
 _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
 #: The default number of events that are buffered besides those being handled.
 _PREFETCH: Final = 256
+#: By default, a handler may lose all its threads once, and this many more.
+_SPARE_THREADS: Final = 16
 
 
 class Worker:
@@ -67,6 +71,7 @@ class Worker:
         mode: str = "shared",
         start: Time = "earliest",
         credits: int | None = None,  # noqa: A002 - public API name
+        max_lost_threads: int | None = None,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function to handle the events of `topic`.
 
@@ -81,11 +86,14 @@ class Worker:
             topic: The topic to consume.
             group: The consumer group to join.
             concurrency: The maximum number of simultaneous calls in this worker.
-            timeout: The time after which a call counts as failed. An async call is cancelled.
+            timeout: The time after which a call counts as failed. An async call is cancelled, and
+                the thread of a `def` call is replaced.
             rate: The maximum number of calls per second in this worker.
             mode: The group's mode; see `Client.consume`.
             start: The position of a new group; see `Client.consume`.
             credits: The maximum number of events that are buffered or being handled.
+            max_lost_threads: How many replaced threads may still hang before the worker stops with
+                `WorkerStuck`. The default is the concurrency plus 16.
 
         Raises:
             InvalidArgument: an argument is invalid, or the topic and group have a handler already.
@@ -100,6 +108,8 @@ class Worker:
             raise InvalidArgument(f"rate must be more than 0 calls per second, not {rate!r}")
         if credits is not None and check_credits(credits) < concurrency:
             raise InvalidArgument(f"credits must be at least the concurrency, {concurrency}")
+        lost = concurrency + _SPARE_THREADS if max_lost_threads is None else max_lost_threads
+        check_count("max_lost_threads", lost, 0, 2 * _MAX_CONCURRENCY)
         prefetch = min(_PREFETCH, math.ceil(rate or _PREFETCH))
 
         def register(function: F) -> F:
@@ -122,33 +132,48 @@ class Worker:
                 credits=credits or concurrency + prefetch,
                 timeout_s=timeout_s,
                 rate=rate,
+                max_lost_threads=lost,
             )
             return function
 
         return register
 
     def middleware(self, function: M) -> M:
-        """Register `async def function(job, call_next)` to run around every call of a handler.
+        """Register `function(job, call_next)` to run around every call of a handler.
 
-        `await call_next()` runs the later middleware and then the handler.
+        `call_next()` runs the later middleware and then the handler, and raises TimeoutError if
+        the handler exceeds its timeout. An `async def` function runs on the event loop and awaits
+        it. A `def` function runs inside those, in the thread of a `def` handler; it is skipped for
+        async handlers.
         """
         self._require_stopped()
-        if not is_async(function):
-            raise TypeError("middleware must be declared `async def`, also for `def` handlers")
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise TypeError("middleware cannot be a generator: replace `yield` with `call_next()`")
         self._middleware.append(function)
         return function
 
-    async def run(self, db: Client, *, signals: bool = True) -> None:
+    async def run(
+        self,
+        db: Client,
+        *,
+        signals: bool = True,
+        max_events: int | None = None,
+        on_call: Callable[[CallReport], None] | None = None,
+    ) -> None:
         """Handle events until `stop` is called or SIGTERM arrives, then drain and return.
 
         SIGTERM is left alone if `signals` is false or the application has a handler for it.
-        Cancellation releases unfinished events without counting a failure.
+        Cancellation releases unfinished events without counting a failure. The worker also stops
+        after `max_events` calls. `on_call` receives a report of each call, on the event loop.
 
         Raises:
             ChronosError: a group could not be joined, or a subscription failed permanently.
+            WorkerStuck: too many threads hang; see `max_lost_threads`.
         """
+        if max_events is not None:
+            check_count("max_events", max_events, 1, sys.maxsize)
         with (
-            self._supervised(db) as supervisor,
+            self._supervised(db, max_events, on_call) as supervisor,
             on_signals(TERMINATION, supervisor.stop) if signals else nullcontext(),
         ):
             async with self._lifespan(db):
@@ -192,15 +217,24 @@ class Worker:
         for supervisor in self._supervisors.copy():
             supervisor.stop(grace_s)
 
+    def status(self) -> WorkerStatus:
+        """Return the worker's state, for a health check. Call this on the worker's event loop."""
+        return self._supervisors[-1].status() if self._supervisors else WorkerStatus()
+
     @contextmanager
-    def _supervised(self, db: object) -> Iterator[Supervisor]:
+    def _supervised(
+        self,
+        db: object,
+        max_events: int | None = None,
+        on_call: Callable[[CallReport], None] | None = None,
+    ) -> Iterator[Supervisor]:
         if not isinstance(db, Client):
             raise TypeError("a worker needs the async client: use `async with connect(...) as db`")
         if not self._handlers:
             raise InvalidArgument(
                 "the worker has no handlers: import the modules that use @worker.handler first"
             )
-        supervisor = Supervisor(db, self._middleware, self._grace_s)
+        supervisor = Supervisor(db, self._middleware, self._grace_s, max_events, on_call)
         self._supervisors.append(supervisor)
         try:
             yield supervisor

@@ -1,0 +1,91 @@
+"""One of a handler's concurrent calls: its middleware, its thread and its timeout."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from types import TracebackType
+from typing import Final
+
+import anyio
+
+from chronosdb.client.client import Client
+from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.sync.bridge import Bridge
+from chronosdb.client.worker.handler import (
+    Handler,
+    Invoke,
+    Middleware,
+    timeout_error,
+    with_middleware,
+)
+from chronosdb.client.worker.handler_thread import HandlerThread
+from chronosdb.client.worker.signature import is_async
+
+#: How long middleware may take to deal with a timeout before it is cancelled too.
+UNWIND_S: Final = 3.0
+
+
+class Slot:
+    """Makes one call at a time. A timeout ends the slot, and a new one takes its place."""
+
+    def __init__(
+        self,
+        handler: Handler,
+        middleware: Sequence[Middleware],
+        db: Client,
+        new_bridge: Callable[[], Bridge],
+    ) -> None:
+        self._handler = handler
+        on_loop = [layer for layer in middleware if is_async(layer)]
+        self.thread: HandlerThread | None = None
+        self._direct: Invoke = lambda event: handler.call(event, db)
+        if handler.threaded:
+            in_thread = [layer for layer in middleware if layer not in on_loop]
+            self.thread = HandlerThread(handler, in_thread, new_bridge(), db)
+            self._direct = self.thread.invoke
+        self.invoke = with_middleware(self._limited if on_loop else self._direct, handler, on_loop)
+        #: Encloses all calls, because a new scope costs a third of an empty call.
+        self.scope = anyio.CancelScope()
+        #: Enclose the handler inside middleware, which sees their cancellation as TimeoutError.
+        self._inner: set[anyio.CancelScope] = set()
+        #: Whether the deadline has passed, and whether the handler was interrupted for it.
+        self.expired = self.timed_out = False
+        self._trace: TracebackType | None = None
+
+    def expire(self, now_s: float) -> None:
+        """Interrupt the running call, which has exceeded its timeout."""
+        self.expired = True
+        if self.thread is not None:
+            self.thread.timed_out = True
+            self._trace = self.thread.traceback() if self.thread.busy else None
+        for scope in self._inner or (self.scope,):
+            scope.cancel()
+        self.scope.deadline = now_s + UNWIND_S
+
+    def interrupted(self, cancellation: BaseException) -> None:
+        """Note where a cancellation found the call."""
+        self._trace = self._trace or cancellation.__traceback__
+
+    def error(self) -> TimeoutError:
+        """Return the error of the call that timed out, with a traceback to where it was."""
+        return timeout_error(self._handler).with_traceback(self._trace)
+
+    def close(self) -> None:
+        """End the thread once its current call returns."""
+        if self.thread is not None:
+            self.thread.close()
+
+    async def _limited(self, event: Delivery) -> object:
+        if not self.expired:
+            with anyio.CancelScope() as scope:
+                self._inner.add(scope)
+                try:
+                    return await self._direct(event)
+                except anyio.get_cancelled_exc_class() as cancellation:
+                    if scope.cancel_called:
+                        self.interrupted(cancellation)
+                    raise
+                finally:
+                    self._inner.remove(scope)
+        self.timed_out = True
+        raise self.error()

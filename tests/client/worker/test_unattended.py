@@ -1,0 +1,136 @@
+"""A worker whose handlers hang, and middleware in threads and around timeouts."""
+
+from __future__ import annotations
+
+import threading
+
+import pytest
+import trio
+
+from chronosdb.client import Event, Reject, RetryLater, Worker, WorkerStuck
+from chronosdb.client.sync import SyncDelivery
+from tests.client.worker.test_worker import db, outcome, run_for, worker_of  # noqa: F401
+
+# ruff: noqa: F811
+
+
+@pytest.fixture
+def unblock():
+    yield (event := threading.Event())
+    event.set()
+
+
+async def test_a_hung_thread_is_replaced_and_the_log_shows_where(db, unblock, caplog) -> None:
+    handled = []
+
+    def ask_the_bank() -> None:
+        unblock.wait(30)
+
+    def handle(text: str) -> None:
+        handled.append(ask_the_bank() if text == "hang" else text)
+
+    await db.publish_many("t", [Event(payload=b"hang"), Event(payload=b"fine")])
+    async with (worker := worker_of(handle, timeout=0.2)).running(db):
+        await trio.sleep(5)
+        assert (worker.status().lost_threads, worker.status().healthy) == (2, True)
+    assert handled == ["fine"]
+    assert "in ask_the_bank" in caplog.text
+    assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 0.2 s"])
+
+
+async def test_a_worker_stops_past_its_limit_of_lost_threads(db, unblock) -> None:
+    await db.publish_many("t", [Event(payload=b"")] * 9)
+    worker = worker_of(lambda: unblock.wait(30), timeout=0.05, max_lost_threads=2)
+    with pytest.raises(WorkerStuck, match="3 threads"):
+        await worker.run(db, signals=False)
+
+
+async def test_a_call_that_ignores_its_timeout_makes_the_worker_unhealthy(db) -> None:
+    async def handle() -> None:
+        with trio.CancelScope(shield=True):
+            await trio.sleep(20)
+
+    await db.publish("t", b"")
+    async with (worker := worker_of(handle, timeout=5)).running(db):
+        await trio.sleep(4)
+        assert worker.status().healthy
+        await trio.sleep(10)
+        assert (worker.status().stuck, worker.status().healthy) == (True, False)
+
+
+async def test_def_middleware_runs_in_the_handlers_thread_inside_async_middleware(db) -> None:
+    steps, local = [], threading.local()
+    worker = worker_of(lambda: steps.append(local.connection))
+
+    @worker.middleware
+    def connect(job, call_next):
+        assert isinstance(job.event, SyncDelivery)
+        local.connection = "open"
+        call_next()
+        steps.append("closed")
+
+    @worker.middleware
+    async def outer(_job, call_next):
+        steps.append("outer")
+        await call_next()
+
+    await run_for(1, worker, db)
+    assert steps == ["outer", "open", "closed"]
+    assert await outcome(db) == (0, [])
+
+
+@pytest.mark.parametrize("instead", [None, Reject("too slow")])
+async def test_middleware_sees_a_timeout_and_cannot_make_it_a_success(db, instead, caplog) -> None:
+    seen = []
+
+    async def ask_the_bank() -> None:
+        await trio.sleep_forever()
+
+    worker = worker_of(ask_the_bank, timeout=10)
+
+    @worker.middleware
+    async def observe(_job, call_next):
+        try:
+            await call_next()
+        except TimeoutError as error:
+            await trio.sleep(1)
+            seen.append(error)
+            if instead:
+                raise instead from None
+
+    await run_for(60, worker, db)
+    reason = "too slow" if instead else "TimeoutError: the handler exceeded its timeout of 10 s"
+    assert (len(seen), await outcome(db)) == (1 if instead else 2, (0, [reason]))
+    assert instead or "in ask_the_bank" in caplog.text
+
+
+async def test_def_middleware_sees_a_late_return_as_a_timeout(db, unblock) -> None:
+    failed = threading.Event()
+    worker = worker_of(lambda: unblock.wait(30), timeout=0.1)
+
+    @worker.middleware
+    def roll_back(_job, call_next):
+        with pytest.raises(TimeoutError):
+            call_next()
+        failed.set()
+
+    await run_for(5, worker, db)
+    unblock.set()
+    assert failed.wait(10)
+
+
+async def test_max_events_is_exact_and_every_call_is_reported(db) -> None:
+    reports, worker = [], Worker(grace=1)
+
+    @worker.handler("t", group="g", concurrency=3)
+    async def handle(text: str) -> None:
+        await trio.sleep(10)  # Longer than the grace period.
+        if text == "later":
+            raise RetryLater(3600)
+
+    await db.publish_many("t", [Event(payload=b"later"), *[Event(payload=b"")] * 9])
+    await worker.run(db, signals=False, max_events=5, on_call=reports.append)
+    assert sorted(report.outcome for report in reports) == ["ok"] * 4 + ["retry"]
+    assert [round(report.duration_s) for report in reports] == [10] * 5
+    assert [round(report.lateness_s) for report in reports] == [0, 0, 0, 10, 10]
+    assert await outcome(db) == (6, [])
