@@ -93,6 +93,34 @@ def test_a_signal_during_the_start_is_not_lost(name: str) -> None:
     assert f"stopping on {name}" in ended.stderr
 
 
+#: A service that is signalled each time that trio closes one of its sockets on the way out.
+_ASKED_LATE = """
+import signal, socket, trio
+from chronosdb.node.configuration.config import Config
+from chronosdb.node.main import run_service
+
+def close(self, close=socket.socket.close):
+    close(self)
+    print("closed")
+    signal.raise_signal(signal.SIGTERM)
+
+class Service:
+    async def run(self, task_status):
+        socket.socket.close = close
+
+run_service(Config(), Service, trio.TASK_STATUS_IGNORED)
+"""
+
+
+@pytest.mark.slow
+def test_a_signal_while_the_event_loop_closes_is_ignored() -> None:
+    ended = subprocess.run(
+        [sys.executable, "-c", _ASKED_LATE], capture_output=True, text=True, timeout=20, check=False
+    )
+    assert "closed" in ended.stdout
+    assert (ended.returncode, ended.stderr) == (0, "")
+
+
 @pytest.mark.slow
 async def test_a_node_starts_with_stderr_closed(start_node: StartNode) -> None:
     """Descriptor 2 points to /dev/null, so no data file can be opened as stderr."""

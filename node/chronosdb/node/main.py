@@ -6,6 +6,7 @@ last line on standard error gives the reason); 2 for invalid configuration.
 
 from __future__ import annotations
 
+import ctypes
 import faulthandler
 import logging
 import os
@@ -126,18 +127,26 @@ def _record_signals() -> Iterator[list[int]]:
         yield noted
     finally:
         for number in _STOP:
-            signal.signal(number, signal.SIG_IGN)  # Unlike a handler, this lasts through exit.
+            # Unlike a handler, this lasts through exit. libc goes first, because Python prints a
+            # traceback for a signal that arrives while `signal.signal` is switching.
+            ctypes.CDLL(None).signal(number, ctypes.c_void_p(signal.SIG_IGN))
+            signal.signal(number, signal.SIG_IGN)
 
 
 async def _run(
     make: Callable[[], Runnable], announcement: trio.TaskStatus[Any], early: list[int]
 ) -> None:
-    service, systemd = make(), Notifier(os.environ)
-    async with trio.open_nursery() as nursery:
-        await nursery.start(_stop_on_signal, service, systemd, early)
-        nursery.start_soon(systemd.run_watchdog)
-        await service.run(_Notifying(announcement, systemd))
-        nursery.cancel_scope.cancel()
+    try:
+        service, systemd = make(), Notifier(os.environ)
+        async with trio.open_nursery() as nursery:
+            await nursery.start(_stop_on_signal, service, systemd, early)
+            nursery.start_soon(systemd.run_watchdog)
+            await service.run(_Notifying(announcement, systemd))
+            nursery.cancel_scope.cancel()
+    finally:
+        # trio closes its wakeup socket before it unregisters it. A signal in between would be
+        # written to the closed descriptor.
+        signal.set_wakeup_fd(-1)
 
 
 async def _stop_on_signal(
