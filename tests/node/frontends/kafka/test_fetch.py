@@ -14,7 +14,12 @@ async def test_a_long_poll_wakes_when_a_native_event_fires(autojump_clock):
         [found] = records_in((await raw.fetch(wait_s=30)).records)
         assert 0 <= node.now_ms - due_ms <= 2
         assert (found.key, found.value, found.timestamp) == (b"k", b"p", due_ms)
-        assert found.headers == [("n", b"1"), ("ok", b"true"), ("chronos-event-id", b"a")]
+        assert found.headers == [
+            ("n", b"1"),
+            ("ok", b"true"),
+            ("chronos-event-id", b"a"),
+            ("chronos.delivery", b"event-id=a;"),
+        ]
 
 
 async def test_a_long_poll_waits_for_min_bytes(autojump_clock):

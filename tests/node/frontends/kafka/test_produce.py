@@ -35,6 +35,7 @@ async def test_every_part_of_a_record_survives_a_crash(autojump_clock, codec):
         await node.crash()
         await node.start()
         found = records_in((await (await RawKafka.connect(node)).fetch()).records)
+        assert found[-1].headers.pop() == ("chronos.delivery", b"event-id=tombstone;delay-ms=0;")
         assert [(r.timestamp, r.key, r.value, r.headers) for r in found] == VARIED
 
 

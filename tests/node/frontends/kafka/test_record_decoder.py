@@ -23,6 +23,9 @@ RECORDS = [
     record(headers=[("h", TIME[1]), TIME]),
     record(headers=[("h", b"1900000000999"), TIME]),
     record(headers=[TIME, ("kafka.timestamp", b"1")]),
+    record(headers=[TIME, ("chronos.delivery", b"schedule-ts=%b;" % TIME[1])]),
+    record(headers=[TIME, ("chronos.delivery", b"schedule-ts=%d;" % NOW_MS)]),
+    record(headers=[(TIME[0], b"%d" % NOW_MS), ("chronos.delivery", b"schedule-ts=%d;" % NOW_MS)]),
 ]
 
 

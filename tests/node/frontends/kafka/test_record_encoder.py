@@ -18,6 +18,10 @@ def produced(n, **changes):
     return Row(b"id%d" % n, NOW_MS + n, b"", msgspec.msgpack.encode(meta), b"value")
 
 
+def scheduled(n):
+    return produced(n, **{"chronos-schedule-ts": str(NOW_MS + n), "chronos-event-id": f"{n:03}"})
+
+
 def native(n):
     return Row(b"id%d" % n, NOW_MS + n, b"", b"", b"value")
 
@@ -40,6 +44,7 @@ ODD = {
     "other name": produced(1)._replace(meta=produced(1).meta.replace(b"text", b"next")),
     "other lengths": produced(1, text="é01", empty="x"),
     "number": produced(1, empty=7),
+    "numeric delay": produced(1, **{"chronos-delay-ms": 7, "chronos-event-id": None}),
     "null header": produced(1, empty=None),
     "huge timestamp": produced(1, timestamp=2**64 - 1),
     "float timestamp": produced(1, timestamp=1.5),
@@ -54,7 +59,7 @@ ODD = {
 
 
 @pytest.mark.parametrize("odd", ODD.values(), ids=ODD)
-@pytest.mark.parametrize("usual", [produced, native])
+@pytest.mark.parametrize("usual", [produced, scheduled, native])
 def test_an_event_does_not_depend_on_its_neighbors(usual, odd):
     others = [usual(n) for n in range(COUNT)]
     for rows in ([odd, *others], [*others, odd], [odd] * COUNT):

@@ -8,6 +8,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from chronosdb.node.frontends.kafka.compression import decompress
+from chronosdb.node.frontends.kafka.delivery_header import DELIVERY, without_delivery
 from chronosdb.node.frontends.kafka.errors import KafkaError
 from chronosdb.node.frontends.kafka.primitives import read_uvarint
 from chronosdb.node.frontends.kafka.record_format import (
@@ -15,6 +16,7 @@ from chronosdb.node.frontends.kafka.record_format import (
     EMPTY_KEY,
     EVENT_ID,
     HEADER,
+    INTERPRETED,
     MAGIC,
     NULL_VALUE,
     PREFIX,
@@ -54,7 +56,6 @@ _ID_SUFFIXES: Final = [b"%04x" % index for index in range(MAX_BATCH_EVENTS)]
 #: Thirteen digits are a time from 2001 to 2286, which needs no further checks.
 _DIGITS: Final = 13
 _PLAIN_MS_MIN: Final = 10**12
-_INTERPRETED: Final = frozenset({SCHEDULE_TS, DELAY_MS, EVENT_ID})
 
 _encode_meta = msgspec.msgpack.Encoder().encode
 
@@ -140,7 +141,7 @@ class RecordDecoder:
         self._values: list[bytes] = []
         self._flags = bytearray([RELATIVE]) * header.records
         #: Header names that are neither misspelled nor reserved.
-        self._plain_names = set(_INTERPRETED)
+        self._plain_names = set(INTERPRETED)
         #: One `Verb` per record.
         self.verbs = bytearray(header.records)
 
@@ -164,18 +165,19 @@ class RecordDecoder:
                     self._metas.append(meta_before + digits + meta_after + _encode_meta(timestamp))
                 else:
                     meta, count = read_headers(headers)
+                    own = meta
                     if count > len(meta) or not self._plain_names.issuperset(meta):
-                        meta = self._check_names(meta, count, headers)
+                        meta, own = self._unusual_headers(meta, count, headers)
                     meta[TIMESTAMP] = timestamp
-                    if value is None or key == b"" or EVENT_ID in meta:
-                        self._add_optional(index, key, value, meta)
-                    if SCHEDULE_TS in meta:
+                    if value is None or key == b"" or EVENT_ID in own:
+                        self._add_optional(index, key, value, meta, own)
+                    if SCHEDULE_TS in own:
                         self._flags[index] = 0
-                        due_ms = _scheduled(meta)
+                        due_ms = _scheduled(own)
                     else:
-                        due_ms = _delayed(meta, self._now_ms) if DELAY_MS in meta else NOW
+                        due_ms = _delayed(own, self._now_ms) if DELAY_MS in own else NOW
                     self._metas.append(_encode_meta(meta))
-                    if not index and end < len(data):
+                    if not index and end < len(data) and own is meta:
                         size, before, after, meta_before, meta_after = _template(headers, meta)
                 self._dues.append(due_ms)
                 self._keys.append(key or b"")
@@ -202,29 +204,44 @@ class RecordDecoder:
         )
 
     def _add_optional(
-        self, index: int, key: bytes | None, value: bytes | None, meta: dict[str, Any]
+        self,
+        index: int,
+        key: bytes | None,
+        value: bytes | None,
+        meta: dict[str, Any],
+        own: dict[str, Any],
     ) -> None:
         """Handle an event id, an empty key and a null value."""
-        if EVENT_ID in meta:
-            self._ids[index] = _event_id(meta[EVENT_ID])
+        if EVENT_ID in own:
+            self._ids[index] = _event_id(own[EVENT_ID])
         if key == b"":
             meta[EMPTY_KEY] = True
         if value is None:
             meta[NULL_VALUE] = True
-            if _INTERPRETED.intersection(meta) == {EVENT_ID}:
+            if INTERPRETED.intersection(own) == {EVENT_ID}:
                 self.verbs[index] = Verb.CANCEL
+
+    def _unusual_headers(
+        self, meta: dict[str, Any], count: int, headers: bytes
+    ) -> tuple[dict[str, Any], dict[str, Any]]:
+        """Return the meta to store, and the headers that take effect. Usually they are one dict."""
+        if DELIVERY not in meta:
+            meta = self._check_names(meta, count, headers)
+            return meta, meta
+        headers, own = without_delivery(headers)
+        return self._check_names(*read_headers(headers), headers), own
 
     def _check_names(self, meta: dict[str, Any], count: int, headers: bytes) -> dict[str, Any]:
         """Return the meta to store. Reject misspelled names, which would fire a record early."""
         for name in meta:
             if (
                 name.strip().lower().startswith(("chronos-", "chronos_"))
-                and name not in _INTERPRETED
+                and name not in INTERPRETED
             ):
-                known = ", ".join(sorted(_INTERPRETED))
+                known = ", ".join(sorted(INTERPRETED))
                 raise InvalidArgument(f"header {quoted(name)} is unknown; use one of {known}")
         plain = {name: value for name, value in meta.items() if name not in RESERVED}
-        self._plain_names = plain.keys() | _INTERPRETED
+        self._plain_names = plain.keys() | INTERPRETED
         return plain if len(plain) == count else plain | {RAW_HEADERS: headers}
 
 

@@ -19,11 +19,13 @@ import numpy as np
 
 from chronosdb.client.meta import decode_meta
 from chronosdb.node.api.fired_log import FiredEvents
+from chronosdb.node.frontends.kafka.delivery_header import DELIVERY, ENTRIES, with_delivery
 from chronosdb.node.frontends.kafka.primitives import uvarint
 from chronosdb.node.frontends.kafka.record_format import (
     EMPTY_KEY,
     EVENT_ID,
     HEADER,
+    INTERPRETED,
     MAGIC,
     NULL_VALUE,
     PREFIX,
@@ -32,7 +34,9 @@ from chronosdb.node.frontends.kafka.record_format import (
     TIMESTAMP,
     UNCOUNTED_BYTES,
     BatchHeader,
+    join_headers,
     read_headers,
+    split_headers,
 )
 from chronosdb.wal.crc import crc32c
 from chronosdb.wire import EventBatch
@@ -188,7 +192,7 @@ class RecordEncoder:
         else:
             due_ms = self._events.due_ms
             timestamps = [max(0, due_ms[i]) for i in columns.indices]
-            headers = [_VARINT[1], _field(EVENT_ID), *_with_lengths(columns.ids())]
+            headers = _header_lists({EVENT_ID: columns.ids()})
         key_fields, value_fields = _with_lengths(keys, empty=_NULL), _with_lengths(values)
         if not all(keys) and any(map(contains, metas, repeat(EMPTY_KEY))):
             pairs = zip(keys, metas, strict=True)
@@ -220,14 +224,22 @@ def _convert_uniform(metas: list[bytes]) -> tuple[list[int], list[bytes]] | None
     meta = decode_meta(first)
     meta.pop(TIMESTAMP, None)
     # The marker of a msgpack map with up to 15 entries.
-    stored, encoded, spans = bytes([0x81 + min(len(meta), 14)]), _VARINT[len(meta)], []
+    stored, spans = bytes([0x81 + min(len(meta), 14)]), []
+    encoded, listed, listed_spans = _VARINT[len(meta) + bool(INTERPRETED & meta.keys())], b"", []
     for name, value in meta.items():
         if name in RESERVED or not isinstance(value, str | bytes):
             return None
         stored += _encode(name) + _encode(value)
         encoded += _field(name) + _field(value)
-        size = len(value.encode() if isinstance(value, str) else value)
+        data = value.encode() if isinstance(value, str) else value
+        size = len(data)
         spans.append((len(stored) - size, len(encoded) - size, size))
+        if name in INTERPRETED:
+            listed += ENTRIES[name.encode()] % data
+            listed_spans.append((len(stored) - size, len(listed) - size - 1, size))
+    if listed:
+        encoded += _field(DELIVERY) + _field(listed)
+        spans += [(at, len(encoded) - len(listed) + to, size) for at, to, size in listed_spans]
     if first[:-8] != stored + _BEFORE_TIMESTAMP:
         return None
     rows = np.frombuffer(bytearray().join(metas), np.uint8).reshape(count, -1)
@@ -235,6 +247,7 @@ def _convert_uniform(metas: list[bytes]) -> tuple[list[int], list[bytes]] | None
     times = rows[:, -8:].copy().view(">u8").ravel()
     for source, target, size in spans:
         headers[:, target : target + size] = rows[:, source : source + size]
+    for source, _, size in spans:
         rows[:, source : source + size] = 0
     if times.max() > MAX_TIME_MS or (rows[:, :-8] != rows[0, :-8]).any():
         return None
@@ -274,15 +287,26 @@ def _header_columns(metas: list[dict[str, Any]]) -> list[_Column]:
     names, *others = set(map(tuple, metas))
     if others or not RESERVED.isdisjoint(names):
         return [map(_headers, metas)]
-    columns: list[_Column] = [_VARINT[len(names)]]
-    for name in names:
-        values = list(map(itemgetter(name), metas))
+    return _header_lists({name: list(map(itemgetter(name), metas)) for name in names})
+
+
+def _header_lists(headers: dict[str, list[Any]]) -> list[_Column]:
+    """Return the header columns of events that have the same names, given the values by name."""
+    columns: list[_Column] = []
+    entries: list[_Column] = []
+    for name, values in headers.items():
         columns.append(_field(name))
         if (types := set(map(type, values))) in ({str}, {bytes}):
-            columns += _with_lengths(list(map(str.encode, values)) if str in types else values)
+            data = list(map(str.encode, values)) if str in types else values
+            columns += _with_lengths(data)
         else:
+            data = [_data(value) or b"" for value in values] if name in INTERPRETED else []
             columns.append(map(_field, values))
-    return columns
+        if name in INTERPRETED:
+            entries.append(map(ENTRIES[name.encode()].__mod__, data))
+    if entries:
+        columns += [_field(DELIVERY), *_with_lengths(_join(entries))]
+    return [_VARINT[len(headers) + bool(entries)], *columns]
 
 
 def _headers(meta: dict[str, Any]) -> bytes:
@@ -291,19 +315,21 @@ def _headers(meta: dict[str, Any]) -> bytes:
         # A native publisher can set this entry too, and a malformed one would stall consumers.
         with suppress(ProtocolError):
             read_headers(raw)
-            return raw
-    headers = [_field(name) + _field(meta[name]) for name in meta if name not in RESERVED]
-    return b"".join([_VARINT[len(headers)], *headers])
+            return join_headers(with_delivery(split_headers(raw)))
+    headers = [(name.encode(), _data(meta[name])) for name in meta if name not in RESERVED]
+    return join_headers(with_delivery(headers))
 
 
 def _field(value: object) -> bytes:
-    """Encode a header's name or value. Numbers and booleans become JSON text."""
+    """Encode a header's name or value."""
+    data = _data(value)
+    return _NULL if data is None else _VARINT[len(data)] + data
+
+
+def _data(value: object) -> bytes | None:
+    """Return the bytes of a header's value. Numbers and booleans become JSON text."""
     if isinstance(value, str):
-        data = value.encode()
-    elif isinstance(value, bytes):
-        data = value
-    elif isinstance(value, int | float):
-        data = msgspec.json.encode(value)
-    else:
-        return _NULL
-    return _VARINT[len(data)] + data
+        return value.encode()
+    if isinstance(value, bytes):
+        return value
+    return msgspec.json.encode(value) if isinstance(value, int | float) else None

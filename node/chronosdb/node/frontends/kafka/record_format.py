@@ -9,15 +9,17 @@ Varints in a record are zigzag-encoded: a length n is stored as 2n, and null (-1
 from __future__ import annotations
 
 import struct
-from typing import Any, Final, NamedTuple
+from collections.abc import Sequence
+from typing import Any, Final, NamedTuple, TypeAlias
 
-from chronosdb.node.frontends.kafka.primitives import read_uvarint
+from chronosdb.node.frontends.kafka.primitives import read_uvarint, uvarint
 from chronosdb.wire.errors import ProtocolError
 
 #: The record headers that ChronosDB interprets.
 SCHEDULE_TS: Final = "chronos-schedule-ts"
 DELAY_MS: Final = "chronos-delay-ms"
 EVENT_ID: Final = "chronos-event-id"
+INTERPRETED: Final = frozenset({SCHEDULE_TS, DELAY_MS, EVENT_ID})
 
 #: Entries of an event's meta that preserve the parts of a record for which an event has no field.
 TIMESTAMP: Final = "kafka.timestamp"
@@ -33,6 +35,9 @@ PREFIX: Final = struct.Struct(">qiibI")
 #: The bytes of the prefix that its length field does not count.
 UNCOUNTED_BYTES: Final = 12
 HEADER: Final = struct.Struct(">hiqqqhii")
+
+#: The name and value of a record header.
+Header: TypeAlias = tuple[bytes, bytes | None]
 
 
 class BatchHeader(NamedTuple):
@@ -84,3 +89,26 @@ def read_headers(data: bytes) -> tuple[dict[str, Any], int]:
     if signs & 1 or at != len(data):
         raise ProtocolError("the lengths of the headers do not match the record")
     return headers, count >> 1
+
+
+def split_headers(data: bytes) -> list[Header]:
+    """Decode, in order, the headers of a record that `read_headers` has accepted."""
+    headers: list[Header] = []
+    _, at = read_uvarint(data, 0)
+    while at < len(data):
+        size, start = read_uvarint(data, at)
+        at = start + size // 2
+        name = data[start:at]
+        size, start = read_uvarint(data, at)
+        at = start + size // 2
+        headers.append((name, None if size == 1 else data[start:at]))
+    return headers
+
+
+def join_headers(headers: Sequence[Header]) -> bytes:
+    """Encode a record's headers."""
+    parts = [uvarint(2 * len(headers))]
+    for name, value in headers:
+        parts += uvarint(2 * len(name)), name
+        parts += [uvarint(1)] if value is None else [uvarint(2 * len(value)), value]
+    return b"".join(parts)
