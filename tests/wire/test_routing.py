@@ -1,10 +1,12 @@
 from __future__ import annotations
 
 import pytest
+from aiokafka.partitioner import DefaultPartitioner
 from hypothesis import given
 from hypothesis import strategies as st
 
 from chronosdb.wire import partition_for
+from chronosdb.wire.routing import likely_partitions
 
 
 #: Also in docs/protocol.md. Changing these would make stored events unfindable.
@@ -32,3 +34,10 @@ def test_key_determines_the_partition(
     assert 0 <= found < partitions
     if key is not None:
         assert found == partition_for(key, b"another", partitions)
+
+
+@given(st.binary(min_size=1, max_size=40), st.integers(1, 1024))
+def test_the_likely_partitions_include_that_of_a_kafka_client(key: bytes, count: int) -> None:
+    everywhere = list(range(count))
+    java = DefaultPartitioner()(key, everywhere, everywhere)
+    assert likely_partitions(key, count) == {partition_for(key, b"", count), java}

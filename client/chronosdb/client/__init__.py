@@ -13,7 +13,7 @@ from chronosdb.client.connect import connect
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
-from chronosdb.client.pending import ChangeResult
+from chronosdb.client.lookup import ChangeResult
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay

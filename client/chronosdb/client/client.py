@@ -37,17 +37,10 @@ from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.consuming.transacting import Transactor
-from chronosdb.client.lookup import find_event
+from chronosdb.client.lookup import ChangeResult, Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.pending import (
-    ChangeResult,
-    PendingFilter,
-    cancel_where,
-    change_event,
-    count_pending,
-    list_pending,
-)
+from chronosdb.client.pending import PendingFilter, cancel_where, count_pending, list_pending
 from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination, FirstAttempt
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.ids import IdGenerator
@@ -393,8 +386,8 @@ class Client:
         check_name("topic", topic)
         raw_id = check_message_id(message_id)
         checked_key = None if key is None else check_key(key)
-        find = partial(find_event, self._cluster, topic, raw_id, checked_key)
-        return await self._topics.routed(topic, find)
+        lookup = partial(Lookup, self._cluster, topic, raw_id, checked_key)
+        return await self._topics.routed(topic, lambda count: lookup(count).get())
 
     # ---- pending events ----------------------------------------------------------------------
 
@@ -410,7 +403,7 @@ class Client:
 
         The listing is not a snapshot. An event rescheduled during iteration may appear twice or not
         at all; any other event that stays pending appears once. Filtering by `key` scans the time
-        range, because keys are not indexed.
+        range in every partition, because keys are not indexed.
 
         Raises:
             TypeError: a datetime is naive.
@@ -511,8 +504,8 @@ class Client:
         check_name("topic", topic)
         raw_id = check_message_id(message_id)
         checked_key = None if key is None else check_key(key)
-        change = partial(change_event, self._cluster, topic, raw_id, checked_key, due_ms=due_ms)
-        return await self._topics.routed(topic, change)
+        lookup = partial(Lookup, self._cluster, topic, raw_id, checked_key)
+        return await self._topics.routed(topic, lambda count: lookup(count).change(due_ms))
 
     # ---- replay ------------------------------------------------------------------------------
 

@@ -1,57 +1,90 @@
-"""Event lookup by message id."""
+"""Getting, cancelling and rescheduling an event by its id; see `chronosdb.wire.routing`."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import dataclass
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.results import StoredEvent, stored_event
+from chronosdb.client.results import StoredEvent, stored_event, text_id
 from chronosdb.wire import messages as m
-from chronosdb.wire import partition_for
-from chronosdb.wire.errors import AuthError
+from chronosdb.wire.errors import AuthError, ProtocolError
+from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
 
 
-async def find_event(
-    cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
-) -> StoredEvent | None:
-    """Find an event by id. Search the partition that its key or id selects, then the others."""
-    routed = partition_for(key, message_id, partitions)
-    found = await _find_in(cluster, topic, partitions, message_id, (routed,))
-    return found or await find_elsewhere(cluster, topic, message_id, key, partitions)
+@dataclass(frozen=True, slots=True)
+class ChangeResult:
+    """The result of `Client.cancel` or `Client.reschedule`.
+
+    An event that has already fired is reported in `outcome`, not as an error.
+    """
+
+    message_id: str
+    outcome: Outcome
 
 
-async def find_elsewhere(
-    cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
-) -> StoredEvent | None:
-    """Search the partitions that `key` does not select, which a Kafka client may have chosen."""
-    routed = partition_for(key, message_id, partitions)
-    others = (partition for partition in range(partitions) if partition != routed)
-    return await _find_in(cluster, topic, partitions, message_id, others, key=key)
+class Lookup:
+    """One operation on the events of an id, in a topic that has `partitions` partitions."""
+
+    def __init__(
+        self, cluster: Cluster, topic: str, message_id: bytes, key: bytes | None, partitions: int
+    ) -> None:
+        self._cluster = cluster
+        self._topic = topic
+        self._message_id = message_id
+        self._key = key
+        self._partitions = partitions
+        self._search = IdSearch(key, message_id, partitions)
+
+    async def get(self) -> StoredEvent | None:
+        """Return the first match, or None."""
+        for partitions in self._search.rounds():
+            events = await self._read(partitions)
+            if matches := self._search.matches:
+                return events[matches[0]]
+        return None
+
+    async def change(self, due_ms: int | None) -> ChangeResult:
+        """Reschedule the matches, or cancel them if `due_ms` is None.
+
+        The home partition is changed without a lookup, so the usual case takes one request.
+        """
+        outcomes = await self._change([self._search.home], due_ms)
+        if self._partitions > 1:
+            outcomes += await self._change(await self._elsewhere(outcomes[0]), due_ms)
+        return ChangeResult(text_id(self._message_id), min(outcomes, key=OUTCOMES.index))
+
+    async def _elsewhere(self, at_home: Outcome) -> list[int]:
+        """Return the other partitions to change."""
+        search = self._search
+        with suppress(AuthError):  # A user may be allowed to change events but not to read them.
+            if self._key is not None and at_home == "not_found":
+                await self._read(search.others)
+                return search.matches
+            if self._key is None and at_home != "not_found":
+                await self._read([search.home])
+        return [] if search.is_exact else search.unverified[1:]
+
+    async def _read(self, partitions: list[int]) -> dict[int, StoredEvent]:
+        replies = await self._cluster.call_each(
+            [m.Get(0, self._topic, one, self._message_id, self._partitions) for one in partitions]
+        )
+        events = {}
+        for partition, reply in zip(partitions, replies, strict=True):
+            if reply.state:
+                events[partition] = event = stored_event(partition, reply)
+                self._search.add(partition, event.key)
+        return events
+
+    async def _change(self, partitions: list[int], due_ms: int | None) -> list[Outcome]:
+        fields = self._message_id, due_ms, self._partitions
+        requests = [m.Change(0, self._topic, one, *fields) for one in partitions]
+        return [_outcome(reply) for reply in await self._cluster.call_each(requests)]
 
 
-async def has_no_key(
-    cluster: Cluster, partition: Partition, partitions: int, message_id: bytes
-) -> bool:
-    """Tell whether a partition is known to hold an event with this id and without a key."""
-    try:
-        found = await _find_in(cluster, partition.topic, partitions, message_id, [partition.number])
-    except AuthError:  # A user may be allowed to change events but not to read them.
-        return False
-    return found is not None and found.key is None
-
-
-async def _find_in(
-    cluster: Cluster,
-    topic: str,
-    partitions: int,
-    message_id: bytes,
-    numbers: Iterable[int],
-    *,
-    key: bytes | None = None,
-) -> StoredEvent | None:
-    requests = [m.Get(0, topic, number, message_id, partitions) for number in numbers]
-    for request, reply in zip(requests, await cluster.call_each(requests), strict=True):
-        if reply.state and key in {None, (event := stored_event(request.partition, reply)).key}:
-            return event
-    return None
+def _outcome(reply: m.Changed) -> Outcome:
+    if reply.outcome not in OUTCOMES:
+        raise ProtocolError(
+            f"the node reported an unknown cancel or reschedule outcome: {reply.outcome!r}"
+        )
+    return reply.outcome

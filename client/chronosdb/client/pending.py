@@ -1,44 +1,29 @@
-"""Listing, counting, cancelling and rescheduling of pending events across partitions."""
+"""Listing, counting and cancelling of pending events.
+
+Every partition is asked, even for one key; see `chronosdb.wire.routing`.
+"""
 
 from __future__ import annotations
 
 import heapq
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Final, Literal
+from typing import Final
 
 from chronosdb.client.checked_column import checked_column
-from chronosdb.client.lookup import find_elsewhere, has_no_key
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.results import StoredEvent, text_id
-from chronosdb.wire import EventBatch, partition_for
+from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, ProtocolError
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
 
-Outcome = Literal["cancelled", "rescheduled", "already_fired", "not_found"]
-#: If partitions report different outcomes for one id, the first of these is the result.
-_OUTCOMES: Final = ("rescheduled", "cancelled", "already_fired", "not_found")
 #: Page sizes are divided among the partitions, down to the per-partition minimums.
 _PAGE_ROWS: Final = 1000
 _PAGE_ROWS_MIN: Final = 16
 _PAGE_BYTES: Final = 16 * 1024 * 1024
 _PAGE_BYTES_MIN: Final = 64 * 1024
-
-
-@dataclass(frozen=True, slots=True)
-class ChangeResult:
-    """The result of `Client.cancel` or `Client.reschedule`.
-
-    An event that has already fired is reported in `outcome`, not as an error.
-    """
-
-    message_id: str
-    outcome: Outcome
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,10 +40,6 @@ class PendingFilter:
         """The fields that select events in a request."""
         return self.start_ms, self.end_ms, self.key
 
-    def partitions(self, count: int) -> Sequence[int]:
-        """Return the partitions that can hold matching events."""
-        return range(count) if self.key is None else [partition_for(self.key, b"", count)]
-
 
 async def list_pending(
     cluster: Cluster, selection: PendingFilter, partitions: int
@@ -67,8 +48,7 @@ async def list_pending(
 
     Events are fetched one page per partition at a time, so the result is not a snapshot.
     """
-    indices = selection.partitions(partitions)
-    cursors = [_Cursor(cluster, selection, index, len(indices)) for index in indices]
+    cursors = [_Cursor(cluster, selection, index, partitions) for index in range(partitions)]
     heap: list[tuple[int, int, int, StoredEvent]] = []
     for number, cursor in enumerate(cursors):
         await _push(heap, number, cursor)
@@ -82,7 +62,7 @@ async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: 
     """Count the matching pending events in all partitions."""
     requests = [
         m.CountPending(0, selection.topic, index, *selection.criteria)
-        for index in selection.partitions(partitions)
+        for index in range(partitions)
     ]
     return sum(reply.count for reply in await cluster.call_each(requests))
 
@@ -92,7 +72,7 @@ async def cancel_where(
 ) -> int:
     """Cancel the matching pending events and return their number. With `dry_run`, only count."""
     total = 0
-    for index in selection.partitions(partitions):
+    for index in range(partitions):
         after: Place | None = None
         while True:
             reply = await cluster.call(
@@ -105,45 +85,6 @@ async def cancel_where(
             if after is None:
                 break
     return total
-
-
-async def change_event(
-    cluster: Cluster,
-    topic: str,
-    message_id: bytes,
-    key: bytes | None,
-    partitions: int,
-    *,
-    due_ms: int | None,
-) -> ChangeResult:
-    """Reschedule an event, or cancel it if `due_ms` is None.
-
-    Without `key`, this changes the event that has no key. If there is none, it changes the events
-    with this id in all partitions, because the id may have been published under several keys.
-    """
-
-    def change(index: int) -> m.Change:
-        return m.Change(0, topic, index, message_id, due_ms, partitions)
-
-    routed = Partition(topic, partition_for(key, message_id, partitions))
-    reply = await cluster.call(change(routed.number))
-    outcome = _outcome(reply)
-    if key is not None and outcome == "not_found":
-        found = None
-        with suppress(AuthError):  # A user may be allowed to change events but not to read them.
-            found = await find_elsewhere(cluster, topic, message_id, key, partitions)
-        if found is not None:
-            outcome = _outcome(await cluster.call(change(found.partition)))
-    is_complete = (
-        key is not None
-        or partitions == 1
-        or (outcome != "not_found" and await has_no_key(cluster, routed, partitions, message_id))
-    )
-    if not is_complete:
-        others = [index for index in range(partitions) if index != routed.number]
-        replies = await cluster.call_each([change(index) for index in others])
-        outcome = min(outcome, *map(_outcome, replies), key=_OUTCOMES.index)
-    return ChangeResult(text_id(message_id), outcome)
 
 
 class _Cursor:
@@ -206,12 +147,3 @@ def _events(partition: int, page: m.PendingPage) -> list[StoredEvent]:
         )
         for i in range(batch.count)
     ]
-
-
-def _outcome(reply: m.Changed) -> Outcome:
-    for outcome in _OUTCOMES:
-        if reply.outcome == outcome:
-            return outcome
-    raise ProtocolError(
-        f"the node reported an unknown cancel or reschedule outcome: {reply.outcome!r}"
-    )

@@ -1,14 +1,24 @@
-"""Routing of events to partitions. docs/protocol.md has test vectors."""
+"""Where a new event goes, and where a stored one may be. docs/protocol.md has test vectors.
+
+ChronosDB places an event in its home partition. A Kafka producer may choose any other, so every
+search by key or id starts at home but must not end there.
+"""
 
 from __future__ import annotations
 
+import struct
 import zlib
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal, TypeAlias, get_args
+
+Outcome: TypeAlias = Literal["rescheduled", "cancelled", "already_fired", "not_found"]
+#: If partitions report different outcomes of a change to one id, the first of these is the result.
+OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
 
 
 def partition_for(key: bytes | None, message_id: bytes, partitions: int) -> int:
-    """Choose an event's partition: CRC-32 of its key (or else its id) modulo `partitions`."""
+    """Return an event's home partition: CRC-32 of its key (or else its id) modulo `partitions`."""
     return zlib.crc32(key if key is not None else message_id) % partitions
 
 
@@ -18,3 +28,75 @@ def group_by_partition(names: Iterable[bytes], partitions: int) -> dict[int, lis
     for index, checksum in enumerate(map(zlib.crc32, names)):
         groups[checksum % partitions].append(index)
     return groups
+
+
+def candidates(key: bytes | None, message_id: bytes, partitions: int) -> list[int]:
+    """Return the partitions that may hold an event with this key or id: all, its home first."""
+    home = partition_for(key, message_id, partitions)
+    return [home, *range(home), *range(home + 1, partitions)]
+
+
+def likely_partitions(key: bytes, partitions: int) -> set[int]:
+    """Return where new events of a key go: its home, or where Kafka's Java client sends them."""
+    return {partition_for(key, b"", partitions), (_murmur2(key) & 0x7FFF_FFFF) % partitions}
+
+
+class IdSearch:
+    """Decides which events an id and an optional key refer to. The caller does the I/O.
+
+    If the home partition has the id under exactly this key, or like the search under none, that
+    event is the only match. Otherwise all events of the id match, under the key if one is given.
+    """
+
+    def __init__(self, key: bytes | None, message_id: bytes, partitions: int) -> None:
+        self._key = key
+        self._message_id = message_id
+        self._partitions = partitions
+        self.home = partition_for(key, message_id, partitions)
+        #: Whether the home partition has the only match.
+        self.is_exact = False
+        self._matches: set[int] = set()
+
+    @property
+    def others(self) -> list[int]:
+        """All partitions but `home`."""
+        return candidates(self._key, self._message_id, self._partitions)[1:]
+
+    @property
+    def matches(self) -> list[int]:
+        """The partitions known to hold a match, `home` first."""
+        return sorted(self._matches, key=lambda partition: (partition != self.home, partition))
+
+    @property
+    def unverified(self) -> list[int]:
+        """The partitions to change if stored keys cannot be compared, without harm to other keys."""
+        return [self.home, *self.others] if self._key is None else [self.home]
+
+    def rounds(self) -> Iterator[list[int]]:
+        """Yield the partitions to ask next. Report each round's events with `add`."""
+        yield [self.home]
+        if not self.is_exact:
+            yield self.others
+
+    def add(self, partition: int, stored_key: bytes | None) -> None:
+        """Note that a partition has an event with the id."""
+        if self._key in {None, stored_key}:
+            self._matches.add(partition)
+            self.is_exact |= partition == self.home and self._key == stored_key
+
+
+def _murmur2(data: bytes) -> int:
+    """Return the 32-bit MurmurHash2 of `data`, with Kafka's seed."""
+
+    def scaled(value: int) -> int:
+        return value * 0x5BD1_E995 & 0xFFFF_FFFF
+
+    whole = len(data) // 4 * 4
+    state = 0x9747_B28C ^ len(data)
+    for (word,) in struct.iter_unpack("<I", data[:whole]):
+        mixed = scaled(word)
+        state = scaled(state) ^ scaled(mixed ^ mixed >> 24)
+    if tail := data[whole:]:
+        state = scaled(state ^ int.from_bytes(tail, "little"))
+    state = scaled(state ^ state >> 13)
+    return state ^ state >> 15

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import datetime as dt
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, get_args
 
 from chronosdb.client.arguments import check_count, check_name, time_ms
-from chronosdb.wire import partition_for
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Key, Time, check_key
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
@@ -33,12 +32,6 @@ class ReplayOptions:
     partition: int | None
     #: Not part of a resume token, which is valid on every replica.
     from_followers: bool = False
-
-    def partitions(self, count: int) -> Sequence[int]:
-        """Return the partitions that can hold matching events."""
-        if self.partition is not None:
-            return (self.partition,)
-        return range(count) if self.key is None else (partition_for(self.key, b"", count),)
 
     def token(self, places: Mapping[int, ReplayPlace]) -> bytes:
         """Build a token for resuming a replay, from its options and each partition's progress."""

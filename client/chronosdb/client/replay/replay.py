@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from contextlib import aclosing, suppress
+from dataclasses import replace
 from typing import Self
 
 import anyio
@@ -20,6 +21,7 @@ from chronosdb.client.topics import Topics
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.limits import MAX_CREDITS, MAX_REPLAYS
 from chronosdb.wire.messages import ReplayPlace
+from chronosdb.wire.routing import candidates, likely_partitions
 
 
 class Replay:
@@ -117,7 +119,7 @@ class Replay:
 
     async def _begin(self) -> deque[Merge]:
         topic = await self._topics.describe(self._options.topic)
-        partitions = self._options.partitions(topic.partitions)
+        partitions = await self._partitions(topic.partitions)
         sequential = self._options.by == "offset"
         if len(partitions) > MAX_REPLAYS and (self._follow or not sequential):
             raise InvalidArgument(
@@ -135,6 +137,36 @@ class Replay:
             Merge(self._cluster, group, self._wakeup, strict=True) for group in groups
         )
         return self._stages
+
+    async def _partitions(self, count: int) -> Sequence[int]:
+        """Return the partitions to stream. Streams are limited, so a key gets only those it uses."""
+        options = self._options
+        if options.partition is not None:
+            return (options.partition,)
+        if options.key is None or count == 1:
+            return range(count)
+        home, *others = candidates(options.key, b"", count)
+        chosen = likely_partitions(options.key, count) if self._follow else {home}
+        if self._places:  # A resumed replay has already chosen.
+            return sorted(chosen.union(self._places))
+        for partition in others:
+            if partition not in chosen and await self._has_events(partition):
+                chosen.add(partition)
+        return sorted(chosen)
+
+    async def _has_events(self, partition: int) -> bool:
+        options = replace(self._options, partition=partition)
+        probe = Replay(
+            self._cluster,
+            self._topics,
+            self._next_stream,
+            options,
+            follow=False,
+            speed=None,
+            places={},
+        )
+        async with aclosing(probe):
+            return await anext(probe, None) is not None
 
     def _source(self, partition: int, ahead: int) -> Source:
         assert self._wakeup is not None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections import defaultdict
 from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -12,6 +11,7 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.api.locator import Locator
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
 from chronosdb.node.partition.partition import Partition
@@ -19,6 +19,7 @@ from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, Transaction
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
 from chronosdb.node.runtime.future import await_callback
+from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects, Verb, check_transaction_size
@@ -27,15 +28,16 @@ from chronosdb.wire.limits import MAX_ACK_RUNS
 
 #: The longest that a transaction without an input event waits for its effects to become visible.
 _FLUSH_S: Final = 1.0
-#: A cancel or reschedule without a key is copied to every partition of its topic.
+#: A cancel or reschedule without a key may be copied to every partition of its topic.
 _COPIES_MAX: Final = 100_000
 
 
 class Transactions:
     """Commits the transactions that this node receives."""
 
-    def __init__(self, broker: Broker, now_ms: Callable[[], int]) -> None:
+    def __init__(self, broker: Broker, locator: Locator, now_ms: Callable[[], int]) -> None:
         self._broker = broker
+        self._locator = locator
         self._now_ms = now_ms
         broker.router.serve(ForwardTransact, self._transact_here)
 
@@ -71,31 +73,41 @@ class Transactions:
     ) -> dict[m.LogName, Effects] | ChronosError:
         """Split effects by partition. An error is returned, because a repeated commit ignores it."""
         try:
-            return await self._broker.lookup(partial(self._route, effects))
+            checked = await self._broker.lookup(partial(self._checked, effects))
         except (NotFound, InvalidArgument) as error:
             return error
+        routed: dict[m.LogName, Effects] = {}
+        for topic, some in checked:
+            if topic.partitions == 1:
+                routed[m.LogName(topic.name, topic.id, 0)] = some
+                continue
+            for index, indices in (await self._locator.route(topic, some)).items():
+                routed[m.LogName(topic.name, topic.id, index)] = some.select(indices)
+        return routed
 
-    def _route(self, all_effects: Sequence[m.TopicEffects]) -> dict[m.LogName, Effects]:
+    def _checked(self, all_effects: Sequence[m.TopicEffects]) -> list[tuple[TopicInfo, Effects]]:
         _check_size(all_effects)
         if len({one.topic for one in all_effects}) < len(all_effects):
             raise InvalidArgument("a transaction must list all its effects on a topic together")
-        routed: dict[m.LogName, Effects] = {}
-        copies = 0
+        checked, copies = [], 0
         for one in all_effects:
             topic, effects = self._broker.topic(one.topic), _decoded(one)
             if max_delay_ms := self._broker.max_delay_ms(topic.name):
                 Limits(topic.name, max_delay_ms, 0).check_due(
                     max(effects.batch.due), self._now_ms()
                 )
-            if topic.partitions == 1:
-                routed[m.LogName(topic.name, topic.id, 0)] = effects
-                continue
-            for index, indices in _by_partition(
-                effects, topic.partitions, _COPIES_MAX - copies
-            ).items():
-                routed[m.LogName(topic.name, topic.id, index)] = effects.select(indices)
-                copies += len(indices)
-        return routed
+            if topic.partitions > 1:
+                rows = zip(effects.verbs, effects.batch.key_len, strict=True)
+                copies += topic.partitions * sum(
+                    verb >= Verb.CANCEL and not key for verb, key in rows
+                )
+            checked.append((topic, effects))
+        if copies > _COPIES_MAX:
+            raise InvalidArgument(
+                "a cancel or reschedule without a key goes to every partition, and this transaction"
+                f" would need more than {_COPIES_MAX} copies: pass keys, or split the transaction"
+            )
+        return checked
 
 
 def decode_leases(raw: memoryview) -> list[tuple[int, int, int]]:
@@ -123,22 +135,3 @@ def _decoded(one: m.TopicEffects) -> Effects:
         if verb >= Verb.CANCEL and (batch.payload_len[i] or batch.meta_len[i]):
             raise InvalidArgument("a cancel or reschedule takes neither a payload nor headers")
     return Effects(one.verbs, batch)
-
-
-def _by_partition(effects: Effects, partitions: int, copies_left: int) -> dict[int, list[int]]:
-    """Return the indices of the effects that each partition must apply."""
-    found: defaultdict[int, list[int]] = defaultdict(list)
-    for i, message_id in enumerate(effects.batch.ids()):
-        key = effects.batch.key(i)
-        if key is not None or effects.verbs[i] < Verb.CANCEL:
-            found[partition_for(key, message_id, partitions)].append(i)
-            continue
-        copies_left -= partitions
-        if copies_left < 0:
-            raise InvalidArgument(
-                "a cancel or reschedule without a key goes to every partition, and this transaction"
-                f" would need more than {_COPIES_MAX} copies: pass keys, or split the transaction"
-            )
-        for index in range(partitions):
-            found[index].append(i)
-    return found

@@ -14,6 +14,7 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
+from chronosdb.node.api.locator import Locator
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.transactions import Transactions
@@ -308,7 +309,7 @@ class Node:
         return Backend(
             broker,
             metadata,
-            Transactions(broker, env.clock.now_ms),
+            Transactions(broker, Locator(broker, metadata, fanout), env.clock.now_ms),
             consumers,
             GroupAdmin(broker, consumers, coordinator, fanout, env.clock),
             coordinator,

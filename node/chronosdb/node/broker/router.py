@@ -48,6 +48,8 @@ INTERNAL: Final = Traffic(64)
 CLIENT: Final = Traffic(64, times_queue=True)
 #: Listings and bulk changes, which can take long.
 SCAN: Final = Traffic(32, timeout_ms=25_000)
+#: The search for the events that a transaction changes. Its commit waits for two of these.
+SEARCH: Final = Traffic(32, per_node=True, timeout_ms=750, times_queue=True)
 #: Leasing and settling events over HTTP.
 PULL: Final = Traffic(64, per_node=True)
 #: The effects of committed transactions.

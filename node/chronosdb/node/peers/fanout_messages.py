@@ -224,6 +224,27 @@ class RelayEffects(m.Call[EffectsApplied], frozen=True, array_like=True, tag=236
         return self.target.partition
 
 
+class EventsFound(Message, frozen=True, array_like=True, tag=239):
+    """The (row, partition) of each event that `FindEvents` found."""
+
+    places: list[tuple[Count, PartitionId]]
+
+
+class FindEvents(m.Call[EventsFound], frozen=True, array_like=True, tag=238):
+    """Look for the ids and keys of a batch in partitions that the receiving node leads.
+
+    Each row is looked for only in its home partition if `at_home`, and otherwise only elsewhere.
+    """
+
+    level = 2
+
+    topic: Name
+    partition_count: ChosenOf
+    partitions: Partitions
+    batch: memoryview
+    at_home: bool
+
+
 class GetKafkaAddress(Message, frozen=True, array_like=True, tag=260):
     """Ask a node where Kafka clients reach it. Response: `KafkaAddress`."""
 
@@ -317,6 +338,7 @@ _NodeRequest: TypeAlias = (
     | UnlockGroup
     | ResetCursors
     | EndGroup
+    | FindEvents
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
     | GetKafkaAddress  # Needs feature level 1.
@@ -333,6 +355,7 @@ _NodeResponse: TypeAlias = (
     | GroupParts
     | GroupLocked
     | GroupEnded
+    | EventsFound
     | NodeReading
     | StatelessResponse
     | OffsetsReply

@@ -1,8 +1,4 @@
-"""Endpoints that get, cancel and reschedule an event by its id.
-
-An event with a key, or from a Kafka producer, may be in any partition. Each lookup therefore tries
-the partition that the hash gives, and then all others.
-"""
+"""Endpoints that get, cancel and reschedule an event by its id; see `chronosdb.wire.routing`."""
 
 from __future__ import annotations
 
@@ -25,15 +21,12 @@ from chronosdb.node.frontends.http.models import (
     due_ms,
     event_fields,
 )
-from chronosdb.wire import EventBatch, limits, partition_for
+from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.errors import (
-    Conflict,
-    InvalidArgument,
-    NotFound,
-)
+from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.event import check_message_id
+from chronosdb.wire.routing import OUTCOMES, IdSearch
 from chronosdb.wire.text import quoted
 
 routes: Final = Routes("Events")
@@ -41,8 +34,6 @@ routes: Final = Routes("Events")
 _EVENT: Final = "/topics/{topic}/events/{message_id:path}"
 #: URL parsers and proxies rewrite paths that hold "//" or "..", but leave a query alone.
 _EVENT_BY_QUERY: Final = "/topics/{topic}/event"
-#: If partitions report different outcomes for one id, the first of these is the result.
-_OUTCOMES: Final = ("rescheduled", "cancelled", "already_fired", "not_found")
 
 
 class Lookup(Keyed):
@@ -139,23 +130,19 @@ def new_due_ms(at: Time | None, after: Duration | None, now_ms: int) -> int | No
 async def _find(
     call: Call, topic: str, partitions: range, message_id: str, key: bytes | None
 ) -> list[tuple[int, m.GetReply]]:
-    """Return the event that has exactly this id and key, or else all events that match."""
+    """Return the partition and the stored event of each match."""
     raw_id, count = check_message_id(message_id), len(partitions)
-    found = []
+    search, replies = IdSearch(key, raw_id, count), {}
 
-    async def is_exact(partition: int) -> bool:
+    async def ask(partition: int) -> None:
         reply = await call.retry(call.session.get, topic, partition, raw_id, partitions=count)
-        if not reply.state:
-            return False
-        exact = EventBatch(reply.batch).key(0) == key
-        if exact or key is None:
-            found.append((partition, reply))
-        return exact
+        if reply.state:
+            replies[partition] = reply
+            search.add(partition, EventBatch(reply.batch).key(0))
 
-    routed = partition_for(key, raw_id, count)
-    if not await is_exact(routed):
-        await each(set(partitions) - {routed}, is_exact)
-    return sorted(found)
+    for some in search.rounds():
+        await each(some, ask)
+    return [(partition, replies[partition]) for partition in search.matches]
 
 
 async def _change(
@@ -166,11 +153,11 @@ async def _change(
     count, read = len(partitions), Permission(Action.READ, Resource(Kind.TOPIC, topic))
     if session.policy.allows(session.principal, read):
         targets = [p for p, _ in await _find(call, topic, partitions, message_id, key)]
-    else:  # Stored keys cannot be compared, and events of other keys must not change.
-        targets = list(partitions) if key is None else [partition_for(key, raw_id, count)]
+    else:
+        targets = IdSearch(key, raw_id, count).unverified
     change = session.cancel if due is None else partial(session.reschedule, due_ms=due)
     outcomes = await each(targets, lambda p: call.retry(change, topic, p, raw_id, partitions=count))
-    outcome = min(outcomes, key=_OUTCOMES.index, default="not_found")
+    outcome = min(outcomes, key=OUTCOMES.index, default="not_found")
     if outcome == "not_found":
         raise _unknown(topic, message_id)
     if outcome != ("cancelled" if due is None else "rescheduled"):

@@ -1,6 +1,6 @@
 """Endpoints that list, count and change pending events by time range and key.
 
-A key is searched in all partitions, because Kafka producers route keys differently.
+Every partition is asked, even for one key; see `chronosdb.wire.routing`.
 """
 
 from __future__ import annotations
@@ -32,9 +32,7 @@ from chronosdb.node.frontends.http.models import (
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.wire import EventBatch, limits
-from chronosdb.wire.errors import (
-    InvalidArgument,
-)
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.pending import Place
 
 routes: Final = Routes("Events")
