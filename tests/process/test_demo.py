@@ -1,10 +1,11 @@
-"""`chronos demo` on a short log: the guarantees hold, and it cleans up when stopped."""
+"""`chronos demo`: the guarantees hold, and it cleans up when stopped."""
 
 from __future__ import annotations
 
 import datetime as dt
 import json
 import os
+import re
 import signal
 import subprocess
 import sys
@@ -33,6 +34,21 @@ def left_behind(directory: Path) -> list[Path]:
 
 
 @pytest.mark.slow
+async def test_the_demo_shows_a_shop_and_leads_its_report_with_the_verdict() -> None:
+    ended = await chronos("demo", "--seconds", "3", "--limit", "300")
+    assert ended.code == 0, ended
+    story, report = ended.out.split("\n\n")[:2]
+    assert "payment   declined" in story
+    assert re.search(r"failed events are retried +kept +13 of 13", ended.out)
+    verdict, lateness = report.splitlines()
+    assert re.fullmatch(
+        r"All \d+ guarantees held through kill -9: 300 events, 0 lost, 0 early.", verdict
+    )
+    assert lateness.startswith("While the node was up")
+
+
+@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_demo_reports_no_violations(log: Path) -> None:
     """Every event is published, fired, delivered and acked once despite a kill -9."""
     ended = await chronos("--json", "demo", "--input", str(log), "--seconds", "3")

@@ -1,19 +1,18 @@
-"""The demo's input: timestamp parsing, source selection and time scaling."""
+"""The demo's input: timestamp parsing, the made-up shop and time scaling."""
 
 from __future__ import annotations
 
 import datetime as dt
 import gzip
-import os
-import subprocess
 from pathlib import Path
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chronosdb.node.commands.demo.sources import Entry, NoInput, find_source, parse_log, read_file
+from chronosdb.node.commands.demo.sources import Entry, NoInput, parse_log, read_file
 from chronosdb.node.commands.demo.timetable import Timetable, busiest_window
+from chronosdb.node.commands.demo.workload import shop_entries
 
 NOON_MS = int(dt.datetime(2026, 1, 31, 12, tzinfo=dt.UTC).timestamp() * 1000)
 
@@ -51,53 +50,30 @@ def test_lines_without_a_valid_timestamp_continue_the_previous_record() -> None:
     assert entry.text.splitlines()[1:] == ["Install: zlib", "2026-02-31 12:00:00Z no"]
 
 
-def test_rotated_and_compressed_logs_are_one_source(tmp_path: Path) -> None:
-    (tmp_path / "dpkg.log").write_text("2026-01-03 08:00:00 c\n" * 60)
-    (tmp_path / "dpkg.log.1").write_text("2026-01-02 08:00:00 b\n")
-    (tmp_path / "dpkg.log.2.gz").write_bytes(gzip.compress(b"2026-01-01 08:00:00 a\n"))
-    source = find_source(tmp_path, [])
-    assert [entry.text[-1] for entry in source.entries] == ["a", "b", *"c" * 60]
-    assert len({entry.id for entry in source.entries}) == 62
+def test_a_compressed_log_is_read_in_order_of_time(tmp_path: Path) -> None:
+    path = tmp_path / "access.log.gz"
+    path.write_bytes(gzip.compress(b"2026-01-02 08:00:00 b\n2026-01-01 08:00:00 a\n"))
+    assert [entry.text[-1] for entry in read_file(path)] == ["a", "b"]
+    path.write_bytes(path.read_bytes()[:-9])
+    with pytest.raises(NoInput):
+        read_file(path)
 
 
-@pytest.mark.parametrize("place", [0, 10, -1])
-def test_a_corrupt_rotated_log_is_skipped(tmp_path: Path, place: int) -> None:
-    (tmp_path / "dpkg.log").write_text("2026-01-03 08:00:00 c\n" * 60)
-    packed = bytearray(gzip.compress(b"2026-01-01 08:00:00 a\n"))
-    packed[place] ^= 0xFF
-    (tmp_path / "dpkg.log.2.gz").write_bytes(packed)
-    assert len(find_source(tmp_path, []).entries) == 60
-
-
-def test_git_history_is_the_fallback_source(tmp_path: Path) -> None:
-    (tmp_path / "one.txt").write_text("1")
-    identity = {
-        f"GIT_{who}_{what}": "me@here"
-        for who in ("AUTHOR", "COMMITTER")
-        for what in ("NAME", "EMAIL")
-    }
-    when = {"GIT_COMMITTER_DATE": "2026-01-31T12:00:00Z", "GIT_CONFIG_GLOBAL": os.devnull}
-    for words in (["init", "-q"], ["add", "."], ["commit", "-q", "-m", "the first"]):
-        subprocess.run(
-            ["git", *words], cwd=tmp_path, check=True, env={**os.environ, **identity, **when}
-        )
-    source = find_source(tmp_path / "no-logs", [tmp_path])
-    assert [entry.recorded_ms for entry in source.entries] == [NOON_MS, NOON_MS]
-    assert source.entries[0].text.endswith("me@here: the first")
-    assert source.entries[1].text.endswith("A\tone.txt")
+def test_the_shop_has_distinct_events_in_order_with_every_twist() -> None:
+    entries = shop_entries(30)
+    assert len({entry.id for entry in entries}) == 30
+    assert entries == sorted(entries, key=lambda entry: entry.recorded_ms)
+    twists = {(e.text.split()[0], e.twist.kind) for e in entries if e.twist}
+    assert twists == {("reminder", "cancel"), ("auction", "extend"), ("payment", "fail")}
 
 
 def test_long_and_non_ascii_file_names_give_valid_ids(tmp_path: Path) -> None:
     path = tmp_path / f"{'ü' * 120}.log"
     path.write_text("2026-01-31 12:00:00 a\n2026-01-31 12:00:01 b\n")
-    assert [entry.id for entry in read_file(path).entries] == [
-        f"{'?' * 56}.log:{n}" for n in (1, 2)
-    ]
+    assert [entry.id for entry in read_file(path)] == [f"{'?' * 56}.log:{n}" for n in (1, 2)]
 
 
 def test_missing_input_errors_state_the_remedy(tmp_path: Path) -> None:
-    with pytest.raises(NoInput, match="--input FILE"):
-        find_source(tmp_path, [tmp_path])
     (tmp_path / "poem").write_text("no time\nno time at all\n")
     with pytest.raises(NoInput, match="poem needs at least two lines"):
         read_file(tmp_path / "poem")

@@ -136,6 +136,9 @@ def mutants() -> Iterator[tuple[str, Callable[[Ledger], None]]]:
     yield "no other bytes", lambda ledger: deliver(ledger, FakeDelivery(message_id="stranger"))
     yield "no other bytes", lambda ledger: deliver(ledger, FakeDelivery(schedule_ts=DUE_MS + 1))
     yield "not again after its ack", lambda ledger: deliver(ledger, late)
+    yield "cancelled events never fire", lambda ledger: ledger.cancelled.add("a")
+    yield "moved events fire at the new time", lambda ledger: ledger.moved.update(a=DUE_MS + 1)
+    yield "failed events are retried", lambda ledger: ledger.failed.add("a")
     yield "every event delivered", lambda ledger: ledger.first.clear()
     yield (
         "a second publish stores nothing",
@@ -180,6 +183,7 @@ def test_each_violated_delivery_guarantee_is_reported(
     ledger = good_run()
     mutate(ledger)
     assert promise in broken(ledger, whole)
+    assert "BROKE" in make_report(ledger, whole, 0).verdict
 
 
 def test_each_violated_storage_guarantee_is_reported(whole: Evidence) -> None:

@@ -1,4 +1,4 @@
-"""The `chronos demo` command: find input records, run the scenario and print the report."""
+"""The `chronos demo` command: choose the input, run the scenario and print the report."""
 
 from __future__ import annotations
 
@@ -36,11 +36,11 @@ from chronosdb.node.commands.demo.screen import (
     print_report,
 )
 from chronosdb.node.commands.demo.shop import run_shop
-from chronosdb.node.commands.demo.sources import Entry, NoInput, Source, find_source, read_file
+from chronosdb.node.commands.demo.sources import Entry, NoInput, read_file
 from chronosdb.node.commands.demo.timetable import busiest_window
+from chronosdb.node.commands.demo.workload import shop_entries
 from chronosdb.wal import DataDir, OsDisk
 
-_LOG_DIR: Final = Path("/var/log")
 _LINE_CHARS: Final = 160
 #: Each phase of the cluster demo lasts --seconds divided by this number.
 _PHASE_DIVISOR: Final = 6
@@ -51,21 +51,21 @@ _PHASE_DIVISOR: Final = 6
     "--input",
     "path",
     type=click.Path(exists=True, dir_okay=False, path_type=Path),
-    help="Read records from this file; each line must start with a timestamp.",
+    help="Use the lines of this log file as events; each must start with a timestamp.",
 )
 @click.option(
     "--seconds",
     type=Seconds(2, 3600),
     default=30,
     show_default=True,
-    help="Speed up the input records so that all fire within this many seconds.",
+    help="Spread the events over this many seconds.",
 )
 @click.option(
     "--limit",
     type=click.IntRange(2, 20_000),
     default=3000,
     show_default=True,
-    help="Use at most this many input records as demo events.",
+    help="Use at most this many events.",
 )
 @click.option("--keep", is_flag=True, help="Keep the node's data directory afterwards.")
 @click.option(
@@ -91,20 +91,17 @@ def demo(
 ) -> None:
     """Watch a node fire events on time and survive kill -9.
 
-    The events are records from this machine's package manager log or from a git history, with their
-    original timing compressed. Exits with code 1 if a guarantee is violated.
+    The events are a made-up shop's cart reminders, auctions and payments. Some reminders are
+    cancelled, some auctions extended, and some payments retried. Exits with code 1 if a guarantee
+    is violated.
     """
     if cluster:
         with _directory(keep=keep) as directory:
             stay = stay or (sys.stdout.isatty() and not app.json)
             play_cluster(app, directory, seconds / _PHASE_DIVISOR, stay=stay)
         return
-    try:
-        source = read_file(path) if path else find_source(_LOG_DIR, _repositories())
-    except NoInput as error:
-        raise Failure(str(error)) from None
-    entries = busiest_window(source.entries, limit)
-    title = _title(source, entries, seconds)
+    entries, subject = _input(path, limit)
+    title = printable(f"ChronosDB demo: {len(entries):,} {subject}, in {seconds:g} s")
     console = Console(highlight=False)
     if not console.is_terminal:
         console.width = _LINE_CHARS
@@ -125,7 +122,7 @@ async def _stay(app: App, node: NodeProcess, dashboard: str) -> None:
     """Restart the node and run a sample workload until a termination signal arrives."""
     async with node, trio.open_nursery() as nursery:
         nursery.start_soon(end_on_signal, nursery.cancel_scope)
-        app.output.note("restarting the node with the sample data of a made-up shop")
+        app.output.note("restarting the node with a year of sample data")
         await node.start()
         async with connect(node.address) as db, trio.open_nursery() as shop:
             await shop.start(run_shop, db, Seams().now_ms)
@@ -179,22 +176,22 @@ def _screen(app: App, console: Console, title: str, span_ms: int) -> AbstractCon
     return nullcontext(PlainScreen(console))
 
 
-def _title(source: Source, entries: Sequence[Entry], seconds: float) -> str:
+def _input(path: Path | None, limit: int) -> tuple[Sequence[Entry], str]:
+    """Return the records to schedule, and words that describe them after their count."""
+    if path is None:
+        return shop_entries(limit), "reminders, auctions and payments of a made-up shop"
+    try:
+        found = read_file(path)
+    except NoInput as error:
+        raise Failure(str(error)) from None
+    entries = busiest_window(found, limit)
     first, last = (_local_time(entry.recorded_ms) for entry in (entries[0], entries[-1]))
-    return printable(
-        f"ChronosDB demo: {len(entries):,} of {len(source.entries):,} records of {source.name},"
-        f" {first} to {last}, in {seconds:g} s"
-    )
+    return entries, f"of {len(found):,} records of {path}, {first} to {last}"
 
 
 def _local_time(ms: int) -> str:
     time = dt.datetime.fromtimestamp(ms / 1000, dt.UTC).astimezone()
     return time.strftime("%Y-%m-%d %H:%M:%S")
-
-
-def _repositories() -> list[Path]:
-    """Return the directories in which to look for a git history."""
-    return [Path.cwd(), Path(__file__).parent]
 
 
 @contextmanager

@@ -43,6 +43,13 @@ class Ledger:
     first: dict[str, Receipt] = field(default_factory=dict)
     #: When the node confirmed the ack. Node and consumer share one machine's clock.
     acked: dict[str, int] = field(default_factory=dict)
+    #: The events whose cancellation the node confirmed.
+    cancelled: set[str] = field(default_factory=set)
+    #: The new due time of each event that is being rescheduled, or was.
+    moved: dict[str, int] = field(default_factory=dict)
+    #: The events that the consumer failed once on purpose, and those of them that came back.
+    failed: set[str] = field(default_factory=set)
+    retried: set[str] = field(default_factory=set)
     #: Redeliveries sent before the ack was durable, which are allowed.
     again: int = 0
     #: Deliveries sent after the ack was durable, which violate I8.
@@ -65,8 +72,8 @@ class Ledger:
 
     @property
     def complete(self) -> bool:
-        """Whether every event is acked."""
-        return len(self.acked) == len(self.expected)
+        """Whether every event is acked or cancelled."""
+        return len(self.acked) + len(self.cancelled) == len(self.expected)
 
     def deliver(self, event: Delivery, received_ms: int) -> None:
         """Record that a consumer received an event."""
@@ -74,11 +81,15 @@ class Ledger:
         if self.serving_ms is not None and self.back_ms is None:
             self.back_ms = received_ms
         expected = self.expected.get(message_id)
-        if expected is None or not same(expected, event.payload, event.schedule_ts):
+        if expected is not None and self.moved.get(message_id) == event.schedule_ts:
+            self.altered += expected.payload != event.payload
+        elif expected is None or not same(expected, event.payload, event.schedule_ts):
             self.altered += 1
         sent_ms = event.schedule_ts + event.lateness_ms
         if sent_ms > self.acked.get(message_id, sent_ms):
             self.after_ack += 1
+        elif message_id in self.failed and message_id not in self.retried:
+            self.retried.add(message_id)
         elif message_id in self.first:
             self.again += 1
         else:

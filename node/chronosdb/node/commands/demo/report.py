@@ -4,9 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from chronosdb.node.commands.demo.audit import Evidence
 from chronosdb.node.commands.demo.ledger import Ledger, Receipt, percentile, same
+
+_UNDISTURBED: Final = "while the node was up"
+_ALL: Final = "all events"
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,6 +48,19 @@ class Report:
         """Whether every guarantee held."""
         return all(guarantee.kept for guarantee in self.promises)
 
+    @property
+    def verdict(self) -> str:
+        """The result in one line."""
+        total, broken = len(self.promises), sum(not one.kept for one in self.promises)
+        held = f"{broken} of {total} guarantees BROKE" if broken else f"All {total} guarantees held"
+        counts = "{published:,} events, {lost:,} lost, {early:,} early".format_map(self.figures)
+        return f"{held} through kill -9: {counts}."
+
+    @property
+    def undisturbed(self) -> Lateness | None:
+        """The lateness at the consumer, without the events that the outage held up."""
+        return next((row for row in self.lateness if row.what == f"{_UNDISTURBED}: received"), None)
+
 
 def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
     """Build the demo's final report, which says whether each delivery guarantee held.
@@ -53,12 +70,15 @@ def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
     lost = [
         message_id for message_id in ledger.published if not _in_log(ledger, evidence, message_id)
     ]
-    undelivered = sorted(ledger.expected.keys() - ledger.first.keys())
+    undelivered = sorted(ledger.expected.keys() - ledger.first.keys() - ledger.cancelled)
     figures = {
         "published": len(ledger.published),
         "fired": evidence.fired,
         "delivered": len(ledger.first),
         "acks_confirmed": len(ledger.acked),
+        "cancelled": len(ledger.cancelled),
+        "rescheduled": len(ledger.moved),
+        "retried": len(ledger.retried),
         "delivered_twice": ledger.again,
         "lost": len({*lost, *undelivered}),
         "early": ledger.early,
@@ -71,6 +91,7 @@ def make_report(ledger: Ledger, evidence: Evidence, exit_code: int) -> Report:
     promises = [
         *_storage_guarantees(ledger, evidence, len(lost)),
         *_delivery_guarantees(ledger),
+        *_change_guarantees(ledger),
         Guarantee("clean stop on SIGTERM", exit_code == 0, f"exit code {exit_code}"),
     ]
     return Report(figures, list(_lateness(ledger)), promises, details)
@@ -89,7 +110,8 @@ def _storage_guarantees(ledger: Ledger, evidence: Evidence, lost: int) -> Iterat
         evidence.events == len(evidence.stored) == total,
         f"{evidence.events:,} events with {len(evidence.stored):,} ids",
     )
-    yield Guarantee("fired in the log once", evidence.fired == total, f"{evidence.fired:,} firings")
+    due = total - len(ledger.cancelled)
+    yield Guarantee("fired in the log once", evidence.fired == due, f"{evidence.fired:,} firings")
     yield Guarantee("acks in the log", evidence.unsettled == 0, f"{evidence.unsettled:,} missing")
     yield Guarantee(
         "logs whole and in order",
@@ -99,8 +121,13 @@ def _storage_guarantees(ledger: Ledger, evidence: Evidence, lost: int) -> Iterat
 
 
 def _delivery_guarantees(ledger: Ledger) -> Iterator[Guarantee]:
-    total = len(ledger.expected)
-    yield Guarantee("every event delivered", len(ledger.first) == total, f"{len(ledger.first):,}")
+    due = ledger.expected.keys() - ledger.cancelled
+    delivered = len(due & ledger.first.keys())
+    yield Guarantee(
+        "every event delivered",
+        delivered == len(due),
+        f"{delivered:,} of the {len(due):,} not cancelled",
+    )
     yield Guarantee("never early", ledger.early == 0, f"{ledger.early:,} early")
     yield Guarantee("no other bytes", ledger.altered == 0, f"{ledger.altered:,} altered or unknown")
     yield Guarantee(
@@ -115,10 +142,25 @@ def _delivery_guarantees(ledger: Ledger) -> Iterator[Guarantee]:
     )
 
 
+def _change_guarantees(ledger: Ledger) -> Iterator[Guarantee]:
+    if ledger.cancelled:
+        fired = len(ledger.cancelled & ledger.first.keys())
+        figure = f"{fired:,} of {len(ledger.cancelled):,} delivered"
+        yield Guarantee("cancelled events never fire", fired == 0, figure)
+    if ledger.moved:
+        due_ms = {message_id: receipt.due_ms for message_id, receipt in ledger.first.items()}
+        kept = len(ledger.moved.items() & due_ms.items())
+        figure = f"{kept:,} of {len(ledger.moved):,}"
+        yield Guarantee("moved events fire at the new time", kept == len(ledger.moved), figure)
+    if ledger.failed:
+        figure = f"{len(ledger.retried):,} of {len(ledger.failed):,}"
+        yield Guarantee("failed events are retried", ledger.retried == ledger.failed, figure)
+
+
 def _lateness(ledger: Ledger) -> Iterator[Lateness]:
-    yield from _rows("all events", list(ledger.first.values()))
     if ledger.killed_ms is not None:
-        yield from _rows("but those the restart held up", ledger.outside_the_gap())
+        yield from _rows(_UNDISTURBED, ledger.outside_the_gap())
+    yield from _rows(_ALL, list(ledger.first.values()))
 
 
 def _rows(what: str, receipts: Sequence[Receipt]) -> Iterator[Lateness]:

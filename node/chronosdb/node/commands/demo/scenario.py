@@ -1,4 +1,4 @@
-"""The standalone demo: publish, consume, kill -9 midway, restart and republish.
+"""The standalone demo: publish, change, consume, kill -9 midway, restart and republish.
 
 The node runs as a subprocess and is accessed only through the public client.
 """
@@ -6,18 +6,19 @@ The node runs as a subprocess and is accessed only through the public client.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from typing import Final
 
 import trio
 
-from chronosdb.client import Client, DeliveryBatch, Event, connect
+from chronosdb.client import Client, Delivery, Event, LeaseLost, connect
 from chronosdb.node.commands.demo.ledger import Ledger
 from chronosdb.node.commands.demo.node_process import NodeProcess
 from chronosdb.node.commands.demo.screen import Screen
-from chronosdb.node.commands.demo.sources import Entry
+from chronosdb.node.commands.demo.sources import Entry, Twist
 from chronosdb.node.commands.demo.timetable import Timetable
 
-TOPIC: Final = "history"
+TOPIC: Final = "timers"
 GROUP: Final = "watchers"
 PARTITIONS: Final = 2
 
@@ -25,6 +26,10 @@ _WORKERS: Final = 2
 _CHUNK_EVENTS: Final = 200
 #: Time from the start of publishing until the first record is due.
 _LEAD_MS: Final = 1500
+#: A cancellation or extension comes this long before its event is due.
+_NOTICE_MS: Final = 1000
+_EXTENSION_MS: Final = 1000
+_RETRY_S: Final = 0.5
 #: Minimum downtime, so that some events become due during the outage.
 _DEAD_S: Final = 1.0
 #: Longer than the outage, so that requests survive it.
@@ -42,6 +47,9 @@ class Scenario:
         self._screen = screen
         self._now_ms = now_ms
         self._acked = trio.Event()
+        self._twists: dict[str, Twist] = {}
+        #: Keeps changes out of the outage, where their outcome would be unknown.
+        self._serving = trio.Lock()
 
     async def play(self, entries: Sequence[Entry], span_ms: int, dashboard: str) -> int:
         """Start the node, run the scenario, stop the node and return its exit code.
@@ -66,11 +74,14 @@ class Scenario:
                 await nursery.start(self._work, db)
             timetable = Timetable(entries, self._now_ms() + _LEAD_MS, span_ms)
             events = list(_events(timetable))
+            self._twists = {entry.id: entry.twist for entry in entries if entry.twist}
             self._screen.begin(timetable.start_ms)
             await self._publish(db, events)
             nursery.start_soon(self._refresh_screen)
+            nursery.start_soon(self._change_events, db, timetable)
             await self._sleep_until(timetable.start_ms + span_ms // 2)
-            await self._kill_and_restart(db, events)
+            async with self._serving:
+                await self._kill_and_restart(db, events)
             with trio.move_on_at(self._deadline(timetable)):
                 await self._acked.wait()
             nursery.cancel_scope.cancel()
@@ -84,22 +95,58 @@ class Scenario:
                     self.ledger.publish(result)
                 advance(len(chunk))
 
+    async def _change_events(self, db: Client, timetable: Timetable) -> None:
+        """Cancel or extend events shortly before they are due."""
+        for entry, due_ms in zip(timetable.entries, timetable.due_ms, strict=True):
+            if entry.twist is None or entry.twist.kind == "fail":
+                continue
+            await self._sleep_until(due_ms - _NOTICE_MS)
+            async with self._serving:
+                if self._now_ms() < due_ms and await self._change(db, entry.id, due_ms):
+                    self._screen.twisted(entry.twist)
+
+    async def _change(self, db: Client, message_id: str, due_ms: int) -> bool:
+        """Apply an event's twist, and return whether that happened before the event fired."""
+        if self._twists[message_id].kind == "cancel":
+            if in_time := (await db.cancel(TOPIC, message_id)).outcome != "already_fired":
+                self.ledger.cancelled.add(message_id)
+                self._note_progress()
+            return in_time
+        # Recorded first, because the delivery can overtake the response.
+        self.ledger.moved[message_id] = new_ms = due_ms + _EXTENSION_MS
+        result = await db.reschedule(TOPIC, message_id, at=new_ms)
+        if not (in_time := result.outcome != "already_fired"):
+            del self.ledger.moved[message_id]
+        return in_time
+
     async def _work(self, db: Client, task_status: trio.TaskStatus[None]) -> None:
-        """Consume and ack events as one member of the group."""
-        async with db.consume(TOPIC, group=GROUP) as events:
+        """Consume events as one member of the group."""
+        async with db.consume(TOPIC, group=GROUP) as events, trio.open_nursery() as nursery:
             task_status.started()
             async for batch in events.batches():
-                self._note_delivered(batch)
-                await batch.ack()
-                self.ledger.ack((event.message_id for event in batch), self._now_ms())
-                if self.ledger.complete:
-                    self._acked.set()
+                received_ms = self._now_ms()
+                for event in batch:
+                    if event.message_id not in self.ledger.failed:  # A retry is late on purpose.
+                        self._screen.delivered(event, received_ms)
+                    self.ledger.deliver(event, received_ms)
+                    nursery.start_soon(self._settle, event)
 
-    def _note_delivered(self, batch: DeliveryBatch) -> None:
-        received_ms = self._now_ms()
-        for event in batch:
-            self.ledger.deliver(event, received_ms)
-            self._screen.delivered(event, received_ms)
+    async def _settle(self, event: Delivery) -> None:
+        """Ack an event, unless it is meant to fail its first attempt."""
+        message_id, twist = event.message_id, self._twists.get(event.message_id)
+        if twist and twist.kind == "fail" and message_id not in self.ledger.failed:
+            self.ledger.failed.add(message_id)
+            self._screen.twisted(twist)
+            with suppress(LeaseLost):  # The restarted node delivers the event again anyway.
+                await event.nack(_RETRY_S, twist.text)
+            return
+        await event.ack()
+        self.ledger.ack([message_id], self._now_ms())
+        self._note_progress()
+
+    def _note_progress(self) -> None:
+        if self.ledger.complete:
+            self._acked.set()
 
     async def _kill_and_restart(self, db: Client, events: Sequence[Event]) -> None:
         """Kill the node, restart it on the same directory and republish all events."""

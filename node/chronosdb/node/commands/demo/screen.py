@@ -19,12 +19,16 @@ from chronosdb.client import Delivery
 from chronosdb.client.cli.output import printable
 from chronosdb.node.commands.demo.ledger import Ledger, percentile
 from chronosdb.node.commands.demo.report import Report
+from chronosdb.node.commands.demo.sources import Twist
 
 #: Progress callback: takes the number of events published since the last call.
 Advance = Callable[[int], None]
 
 _ROWS: Final = 14
 _LINE_EVERY_MS: Final = 1000
+#: The live screen lists a sample of the deliveries and twists, slowly enough to be read.
+_DELIVERY_EVERY_MS: Final = 400
+_TWIST_EVERY_MS: Final = 3000
 _DETAILS_MAX: Final = 20
 #: Lateness above this target is highlighted.
 _LATE_MS: Final = 10
@@ -44,6 +48,9 @@ class Screen(Protocol):
 
     def delivered(self, event: Delivery, received_ms: int) -> None:
         """Show a delivered event."""
+
+    def twisted(self, twist: Twist) -> None:
+        """Show that an event was cancelled, extended or failed."""
 
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
         """Update the counters and the elapsed time."""
@@ -71,8 +78,26 @@ class QuietScreen(Screen):
         pass
 
     @override
+    def twisted(self, twist: Twist) -> None:
+        pass
+
+    @override
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
         pass
+
+
+class _Sampler:
+    """Lets through one item of each kind per interval."""
+
+    def __init__(self, interval_ms: int) -> None:
+        self._interval_ms = interval_ms
+        self._next_ms: dict[str, int] = {}
+
+    def admits(self, now_ms: int, kind: str = "") -> bool:
+        if now_ms < self._next_ms.get(kind, now_ms):
+            return False
+        self._next_ms[kind] = now_ms + self._interval_ms
+        return True
 
 
 class PlainScreen(QuietScreen):
@@ -85,6 +110,7 @@ class PlainScreen(QuietScreen):
         self._next_line_ms = 0
         self._late_ms: list[int] = []
         self._text = ""
+        self._twists = _Sampler(5 * _TWIST_EVERY_MS)
 
     @override
     def say(self, text: str, *, alarm: bool = False) -> None:
@@ -99,6 +125,11 @@ class PlainScreen(QuietScreen):
     def delivered(self, event: Delivery, received_ms: int) -> None:
         self._late_ms.append(received_ms - event.schedule_ts)
         self._text = _shown(event)
+
+    @override
+    def twisted(self, twist: Twist) -> None:
+        if self._twists.admits(self._elapsed_ms, twist.kind):
+            self.say(twist.text)
 
     @override
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
@@ -129,6 +160,7 @@ class LiveScreen(Screen):
         self._ledger = Ledger()
         self._start_ms: int | None = None
         self._elapsed_ms = 0
+        self._deliveries, self._twists = _Sampler(_DELIVERY_EVERY_MS), _Sampler(_TWIST_EVERY_MS)
         self._publishing: Progress | None = None
         self._live = Live(console=console, get_renderable=self._draw, refresh_per_second=10)
 
@@ -166,10 +198,17 @@ class LiveScreen(Screen):
 
     @override
     def delivered(self, event: Delivery, received_ms: int) -> None:
+        if not self._deliveries.admits(received_ms):
+            return
         late_ms = received_ms - event.schedule_ts
         late = Text(f"{late_ms:,} ms", "green" if late_ms <= _LATE_MS else "yellow")
         assert self._start_ms is not None
         self._add(event.schedule_ts - self._start_ms, late, Text(_shown(event)))
+
+    @override
+    def twisted(self, twist: Twist) -> None:
+        if self._twists.admits(self._elapsed_ms, twist.kind):
+            self._add(self._elapsed_ms, Text(""), Text(twist.text, "magenta"))
 
     @override
     def refresh(self, ledger: Ledger, now_ms: int) -> None:
@@ -186,7 +225,7 @@ class LiveScreen(Screen):
 
     def _figures(self) -> Text:
         ledger = self._ledger
-        waiting = len(ledger.expected) - len(ledger.first)
+        waiting = len(ledger.expected) - len(ledger.first) - len(ledger.cancelled)
         text = Text.assemble(
             (f"{len(ledger.published):,}", "bold"),
             " published   ",
@@ -201,14 +240,19 @@ class LiveScreen(Screen):
         )
         if undisturbed := [receipt.late_ms for receipt in ledger.outside_the_gap()]:
             p50, p99 = percentile(undisturbed, 50), percentile(undisturbed, 99)
-            text.append(f"   late p50 {p50} p99 {p99} ms")
+            text.append(f"\nlate p50 {p50} p99 {p99} ms")
+        if ledger.cancelled or ledger.moved or ledger.retried:
+            text.append(
+                f"   {len(ledger.cancelled):,} cancelled   {len(ledger.moved):,} extended"
+                f"   {len(ledger.retried):,} retried"
+            )
         return text
 
     def _events(self) -> Table:
         table = Table(box=None, pad_edge=False, header_style="dim", expand=True)
         table.add_column("due", justify="right", no_wrap=True)
         table.add_column("late", justify="right", no_wrap=True, min_width=8)
-        table.add_column("record", no_wrap=True, overflow="ellipsis", ratio=1)
+        table.add_column("event (a sample)", no_wrap=True, overflow="ellipsis", ratio=1)
         for row in self._rows:
             table.add_row(*row)
         return table
@@ -219,9 +263,13 @@ class LiveScreen(Screen):
 
 
 def print_report(console: Console, report: Report) -> None:
-    """Print the totals, the lateness table and the result for each guarantee."""
-    figures = "   ".join(f"{value:,} {name}" for name, value in report.figures.items())
-    console.print(Text(f"\n{figures.replace('_', ' ')}\n", "bold"), soft_wrap=True)
+    """Print the verdict, the lateness and the result for each guarantee."""
+    style = "bold green" if report.kept else "bold red"
+    console.print(Text(f"\n{report.verdict}", style), soft_wrap=True)
+    if (late := report.undisturbed) is not None:
+        line = f"While the node was up, events arrived {late.p50:,} ms late (p50), p99 {late.p99:,} ms."
+        console.print(Text(line, "bold"), soft_wrap=True)
+    console.print()
     console.print(_lateness_table(report))
     console.print()
     console.print(_guarantees_table(report))

@@ -1,40 +1,32 @@
-"""Sources of timestamped records for the demo.
-
-A source is a git history or any text file with a timestamp near the start of its lines, such as a
-package manager log or a web server's access log.
-"""
+"""The demo's input records, and how they are read from a log file with timestamped lines."""
 
 from __future__ import annotations
 
 import datetime as dt
 import gzip
 import re
-import shutil
-import subprocess
 import zlib
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Final, Literal
 
-#: Package manager log names. Rotated files add .1, .2.gz and so on.
-_PACKAGE_LOGS: Final = ("dpkg.log", "dnf.rpm.log", "pacman.log", "zypp/history", "apt/history.log")
-#: A source with fewer records is used only if there is no larger one.
-_ENOUGH_RECORDS: Final = 50
 _TEXT_CHARS_MAX: Final = 4096
 _ID_PART_CHARS: Final = 60
-#: Output per commit: NUL, timestamp, tab and title, then one line per file.
-_GIT_LOG: Final = (
-    *("log", "--max-count=5000", "--name-status"),
-    "--format=%x00%ct%x09%cI %h %an: %s",
-)
 _ISO_TIME: Final = re.compile(
     r"(\d{4}-\d\d-\d\d)[ T]{1,2}(\d\d:\d\d:\d\d(?:[.,]\d{1,6})?) ?(Z|[+-]\d\d:?\d\d)?"
 )
 _WEB_TIME: Final = re.compile(r"\d\d/[A-Z][a-z]{2}/\d{4}:\d\d:\d\d:\d\d [+-]\d{4}")
 #: A timestamp beyond this column is treated as message content.
 _TIME_WITHIN_CHARS: Final = 100
+
+
+@dataclass(frozen=True, slots=True)
+class Twist:
+    """What happens to an event: it is cancelled or extended while pending, or fails once."""
+
+    kind: Literal["cancel", "extend", "fail"]
+    text: str
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,55 +38,26 @@ class Entry:
     #: The record's timestamp in epoch ms.
     recorded_ms: int
     text: str
-
-
-@dataclass(frozen=True, slots=True)
-class Source:
-    """A named list of input records."""
-
-    name: str
-    #: Sorted by timestamp.
-    entries: list[Entry]
+    twist: Twist | None = None
 
 
 class NoInput(Exception):
-    """No usable input was found. The message names the places searched."""
+    """A file has no usable records."""
 
 
-def find_source(log_dir: Path, repositories: Iterable[Path]) -> Source:
-    """Return the first source with enough records: a package manager log or a git history.
-
-    Raises:
-        NoInput: no source has at least two records.
-    """
-    best: Source | None = None
-    for read in _candidates(log_dir, repositories):
-        source = read()
-        if len(source.entries) >= _ENOUGH_RECORDS:
-            return source
-        if best is None or len(source.entries) > len(best.entries):
-            best = source
-    if best is None or len(best.entries) < 2:
-        raise NoInput(
-            f"found no package manager log in {log_dir} and no git history; pass a file whose"
-            " lines start with a timestamp: --input FILE"
-        )
-    return best
-
-
-def read_file(path: Path) -> Source:
-    """Read the records of one file.
+def read_file(path: Path) -> list[Entry]:
+    """Read the records of one file, sorted by timestamp.
 
     Raises:
         NoInput: the file is unreadable or has fewer than two records.
     """
-    source = _read_logs(str(path), [path])
-    if len(source.entries) < 2:
+    entries = sorted(parse_log(_id_part(path), _read_text(path)), key=lambda e: e.recorded_ms)
+    if len(entries) < 2:
         raise NoInput(
             f"{path} needs at least two lines that start with a timestamp such as 2026-01-31"
             " 08:00:00 or 31/Jan/2026:08:00:00 +0000"
         )
-    return source
+    return entries
 
 
 def parse_log(name: str, text: str) -> Iterator[Entry]:
@@ -113,47 +76,9 @@ def parse_log(name: str, text: str) -> Iterator[Entry]:
         yield entry
 
 
-def parse_git(output: str) -> Iterator[Entry]:
-    """Yield one record per commit and one per changed file, all at the commit's time."""
-    for commit in output.split("\0")[1:]:
-        head, *files = filter(None, commit.splitlines())
-        seconds, _, title = head.partition("\t")
-        when, commit_id, _ = title.split(" ", 2)
-        for number, text in enumerate((title, *(f"{when} {commit_id} {file}" for file in files))):
-            yield Entry(f"{commit_id}.{number}", int(seconds) * 1000, text[:_TEXT_CHARS_MAX])
-
-
-def _candidates(log_dir: Path, repositories: Iterable[Path]) -> Iterator[Callable[[], Source]]:
-    for name in _PACKAGE_LOGS:
-        paths = sorted(log_dir.glob(f"{name}*"))
-        if paths:
-            yield partial(_read_logs, str(log_dir / name), paths)
-    for directory in repositories:
-        yield partial(_read_git, directory)
-
-
-def _read_logs(name: str, paths: Iterable[Path]) -> Source:
-    entries = [entry for path in paths for entry in parse_log(_id_part(path), _read_text(path))]
-    return _in_order(name, entries)
-
-
 def _id_part(path: Path) -> str:
     """Return the last characters of the file's name as ASCII, to form part of a message id."""
     return path.name.encode("ascii", "replace").decode()[-_ID_PART_CHARS:]
-
-
-def _read_git(directory: Path) -> Source:
-    """Read the history of the repository containing `directory`; empty if there is none."""
-    git = shutil.which("git")
-    if git is None:
-        return Source("git", [])
-    command = (git, "-C", str(directory), *_GIT_LOG)
-    found = subprocess.run(command, capture_output=True, check=False, text=True, errors="replace")  # noqa: S603 - no shell, no untrusted input
-    return _in_order(f"the git history of {directory}", parse_git(found.stdout))
-
-
-def _in_order(name: str, entries: Iterable[Entry]) -> Source:
-    return Source(name, sorted(entries, key=lambda entry: entry.recorded_ms))
 
 
 def _read_text(path: Path) -> str:
