@@ -13,6 +13,7 @@ import trio
 
 from chronosdb.client import (
     Client,
+    Conflict,
     Delivery,
     Event,
     InvalidArgument,
@@ -330,3 +331,24 @@ async def test_a_transaction_publishes_only_for_the_successful_attempt(db, threa
         await trio.sleep(5)
     assert [event.payload async for event in db.pending("out")] == [b"2"]
     assert await outcome(db) == (0, [])
+
+
+@pytest.mark.parametrize("existing", [None, "ordered", "shared", "keyed"])
+async def test_a_worker_without_a_mode_joins_any_group(db, caplog, existing) -> None:
+    async def handle(_event): ...
+
+    if existing:
+        async with db.consume("t", group="g", mode=existing):
+            pass
+    await run_for(1, worker_of(handle, concurrency=4), db, events=10)
+    assert await outcome(db) == (0, [])
+    assert (await db.group("t", "g")).mode == (existing or "shared")
+    assert ("is ordered" in caplog.text) == (existing == "ordered")
+
+
+async def test_a_worker_that_names_another_mode_is_refused(db) -> None:
+    async def handle(_event): ...
+
+    async with db.consume("t", group="g"):
+        with pytest.raises(Conflict, match="exists with mode ordered"):
+            await worker_of(handle, mode="keyed").run(db)

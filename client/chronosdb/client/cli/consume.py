@@ -8,7 +8,7 @@ import anyio
 import anyio.to_thread
 import click
 
-from chronosdb.client import Client, Conflict, Delivery, DeliveryBatch, Subscription
+from chronosdb.client import Client, Delivery, DeliveryBatch, Subscription
 from chronosdb.client.arguments import MODES
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.output import json_line
@@ -24,6 +24,7 @@ from chronosdb.client.cli.values import (
     json_meta,
     parsed_by,
 )
+from chronosdb.client.joining import join_group
 from chronosdb.wire.limits import MAX_CREDITS
 
 _CREDITS: Final = 256
@@ -51,7 +52,7 @@ Start: TypeAlias = str | int
     type=click.Choice(MODES),
     help="ordered: each partition is delivered to one group member at a time. shared: any member"
     " can receive any event. keyed: like shared, but the events of one key come one at a time,"
-    " in order.  [default: the mode of the group, or ordered if it is new]",
+    " in order. HTTP consumers need shared or keyed.  [default: the mode of the group, or ordered if it is new]",
 )
 @click.option(
     "--start",
@@ -94,9 +95,9 @@ def consume(
     # Only acks return credits, so --no-ack must request all of them up front.
     allowed = min(_CREDITS, count or _CREDITS) if ack or count is None else count
 
-    async def read(db: Client, mode: str) -> None:
-        async with db.consume(
-            topic, group=group, credits=allowed, mode=mode, start=start
+    async def read(db: Client) -> None:
+        async with join_group(
+            db, topic, group, mode, if_new="ordered", credits=allowed, start=start
         ) as events:
             try:
                 return await _print(app, topic, events, count=count, idle_s=idle_s, ack=ack)
@@ -105,19 +106,7 @@ def consume(
         # Raised inside the block, a closed pipe would count as a crash caused by the events.
         raise failure
 
-    async def body(db: Client) -> None:
-        try:
-            await read(db, mode or "ordered")
-        except Conflict:
-            if mode is not None:
-                raise
-            existing = (await db.group(topic, group)).mode
-            if existing == "kafka":
-                message = f'group "{group}" belongs to Kafka consumers: choose another --group'
-                raise Conflict(message) from None
-            await read(db, existing)
-
-    app.run(body)
+    app.run(read)
 
 
 async def _print(

@@ -21,7 +21,7 @@ class Handler:
     threaded: bool
     topic: str
     group: str
-    mode: str
+    mode: str | None
     start: Time
     concurrency: int
     credits: int

@@ -14,6 +14,7 @@ from anyio.lowlevel import current_token
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.client.joining import join_group
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.threads import loop_scheduler
 from chronosdb.client.sync.bridge import Bridge
@@ -93,11 +94,13 @@ class Supervisor:
         """Run the handlers until drained; raise the error of a subscription that failed."""
         async with AsyncExitStack() as stack:
             for handler in handlers:
-                subscription = self._db.consume(
+                subscription = join_group(
+                    self._db,
                     handler.topic,
-                    group=handler.group,
+                    handler.group,
+                    handler.mode,
+                    if_new="shared",
                     credits=handler.credits,
-                    mode=handler.mode,
                     start=handler.start,
                     max_runtime=handler.timeout_s + _LEASE_MARGIN_S,
                 )

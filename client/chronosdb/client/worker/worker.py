@@ -68,7 +68,7 @@ class Worker:
         concurrency: int = 1,
         timeout: Duration = 300.0,
         rate: float | None = None,
-        mode: str = "shared",
+        mode: str | None = None,
         start: Time = "earliest",
         credits: int | None = None,  # noqa: A002 - public API name
         max_lost_threads: int | None = None,
@@ -89,7 +89,8 @@ class Worker:
             timeout: The time after which a call counts as failed. An async call is cancelled, and
                 the thread of a `def` call is replaced.
             rate: The maximum number of calls per second in this worker.
-            mode: The group's mode; see `Client.consume`.
+            mode: The group's mode; see `Client.consume`. By default, an existing group keeps its
+                mode and a new one is "shared".
             start: The position of a new group; see `Client.consume`.
             credits: The maximum number of events that are buffered or being handled.
             max_lost_threads: How many replaced threads may still hang before the worker stops with
@@ -101,7 +102,8 @@ class Worker:
         """
         key = check_name("topic", topic), check_name("group", group)
         check_count("concurrency", concurrency, 1, _MAX_CONCURRENCY)
-        check_mode(mode)
+        if mode is not None:
+            check_mode(mode)
         if not (timeout_s := _seconds("timeout", timeout)):
             raise InvalidArgument("timeout must be more than 0 seconds")
         if rate is not None and not (isinstance(rate, (int, float)) and 0 < rate < math.inf):
