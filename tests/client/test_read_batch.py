@@ -3,8 +3,8 @@ from __future__ import annotations
 from hypothesis import given
 
 from chronosdb.client.consuming.read_batch import ReadBatch
-from chronosdb.client.results import text_id
 from chronosdb.wire import Row, encode_batch
+from chronosdb.wire.text import text_id
 from tests.wire.strategies import ROW_LISTS
 
 

@@ -6,10 +6,11 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.results import StoredEvent, stored_event, text_id
+from chronosdb.client.results import StoredEvent, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ProtocolError
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
+from chronosdb.wire.text import text_id
 
 
 @dataclass(frozen=True, slots=True)

@@ -10,14 +10,15 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
-from chronosdb.client.checked_column import checked_column
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.results import StoredEvent, text_id
+from chronosdb.client.results import StoredEvent
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
+from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
+from chronosdb.wire.text import text_id
 
 #: Page sizes are divided among the partitions, down to the per-partition minimums.
 _PAGE_ROWS: Final = 1000

@@ -12,6 +12,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.json_payload import decode_json
+from chronosdb.wire.text import text_id
 
 
 # One is created per event, so use a cheap msgspec struct without GC tracking.
@@ -83,8 +84,3 @@ def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:
         partition=partition,
         offset=reply.offset,
     )
-
-
-def text_id(message_id: bytes) -> str:
-    """Decode a message id, escaping any invalid UTF-8 sent by other clients."""
-    return message_id.decode(errors="backslashreplace")

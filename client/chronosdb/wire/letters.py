@@ -1,4 +1,4 @@
-"""Encoding of failure details in the headers of a dead letter.
+"""Dead letters: the failure details in their headers, and how they are decoded and selected.
 
 A user header that collides with a failure header, or starts with `original.`, is stored as
 `original.<name>`, so the original headers can always be restored exactly.
@@ -6,11 +6,16 @@ A user header that collides with a failure header, or starts with `original.`, i
 
 from __future__ import annotations
 
-from typing import Any, Final
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from chronosdb.wire.batch import EventBatch
+from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.limits import MAX_META_BYTES
+from chronosdb.wire.messages import DeadLettersPage
+from chronosdb.wire.text import text_id
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: The dead letters of topic `orders` are in topic `orders.dlq`.
@@ -34,6 +39,69 @@ class FailureInfo(msgspec.Struct, frozen=True):
     offset: int
     message_id: str
     schedule_ts: int
+
+
+class Letter(NamedTuple):
+    """A stored dead letter, which is event `row` of `batch`."""
+
+    batch: EventBatch
+    row: int
+    #: Its id and place in the dead-letter topic, and when it was stored there.
+    id: str
+    position: int
+    offset: int
+    failed_ms: int
+    #: None for an event that was published directly to the dead-letter topic.
+    failure: FailureInfo | None
+    #: The original event's encoded headers.
+    meta: bytes
+
+    @property
+    def group(self) -> str:
+        """The group that failed, or ""."""
+        return self.failure.group if self.failure else ""
+
+    @property
+    def original_id(self) -> str:
+        """The id of the event that failed."""
+        return self.failure.message_id if self.failure else self.id
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """Criteria that select dead letters. A field that is None matches everything."""
+
+    #: The ids of letters, or of their original events.
+    ids: frozenset[str] | None = None
+    group: str | None = None
+    reason: str | None = None
+    before_ms: int | None = None
+
+    def of(self, page: DeadLettersPage) -> list[Letter]:
+        """Decode the matching letters of a page. Raises ChronosError if the page is malformed."""
+        if not page.batch:
+            return []
+        batch = EventBatch(page.batch)
+        columns = (
+            checked_column("positions", page.positions, batch.count),
+            checked_column("offsets", page.offsets, batch.count),
+            checked_column("published", page.published, batch.count),
+        )
+        letters = (
+            Letter(
+                batch, i, text_id(batch.message_id(i)), *place, *split_failure_info(batch.meta(i))
+            )
+            for i, place in enumerate(zip(*columns, strict=True))
+        )
+        return list(filter(self._matches, letters))
+
+    def _matches(self, letter: Letter) -> bool:
+        return (
+            (self.ids is None or letter.id in self.ids or letter.original_id in self.ids)
+            and self.group in {None, letter.group}
+            and self.reason in {None, letter.failure.reason if letter.failure else ""}
+            and (self.before_ms is None or letter.failed_ms < self.before_ms)
+        )
 
 
 _RESERVED: Final = frozenset({*FailureInfo.__struct_fields__, _UNDECODABLE})

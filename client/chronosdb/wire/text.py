@@ -53,3 +53,8 @@ def decode_text(content: bytes) -> str:
     if "\0" in text:
         raise InvalidArgument("the file has NUL bytes, as UTF-16 and UTF-32 do; save it as UTF-8")
     return text.removeprefix("\ufeff")
+
+
+def text_id(message_id: bytes) -> str:
+    """Decode a message id, escaping any invalid UTF-8 sent by other clients."""
+    return message_id.decode(errors="backslashreplace")

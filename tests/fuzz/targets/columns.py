@@ -18,6 +18,7 @@ from chronosdb.node.partition.runs import decode_runs
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
+from chronosdb.wire.letters import Selection
 from chronosdb.wire.messages.replay import ReplayBy
 from tests.fuzz.samples import BATCH, FROM_SERVER, PLACE, ROWS
 from tests.fuzz.target import Feature, Target, error_feature
@@ -134,7 +135,7 @@ def _read(message: Any) -> int | None:
         case m.PendingPage():
             return min(5, len(pending_events(0, message)))
         case m.DeadLettersPage():
-            return min(5, len(letters_of("t.dlq", 0, message)))
+            return min(5, len(letters_of("t.dlq", 0, message, Selection())))
     return None
 
 

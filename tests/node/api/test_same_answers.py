@@ -210,3 +210,32 @@ async def test_a_replay_of_a_key_follows_a_java_producer_in_a_wide_topic(clock):
         resumed = db.replay("t", key="k", by="published", follow=True, token=first.token)
         async with aclosing(resumed):
             assert (await anext(resumed)).payload == b"new"
+
+
+@pytest.mark.parametrize("action", ["retry", "purge"])
+@pytest.mark.parametrize("through_http", [False, True])
+async def test_dead_letters_are_selected_alike(clock, action, through_http):
+    async with standalone(clock) as site:
+        db, api, path = site.db, site.api, "/topics/t/dead-letters"
+        async with db.consume("t", group="g") as events:
+            for message_id, reason in (("a", "x"), ("b", "y"), ("c", "x")):
+                before = (await db.stats()).now_ms
+                await db.publish("t", b"", message_id=message_id)
+                await (await events.receive(timeout=5)).dead_letter(reason)
+                await trio.sleep(1)
+
+        async def listed(**wanted):
+            ids = [letter.message_id async for letter in db.dlq.list("t", **wanted)]
+            letters = await api.pages(path, "dead_letters", **wanted)
+            assert [letter["failure"]["message_id"] for letter in letters] == ids
+            return ids
+
+        assert await listed(reason="x") == ["a", "c"]
+        assert await listed(before=before) == ["a", "b"]
+        assert await listed(group="other") == []
+        wanted = {"group": "g", "reason": "x", "before": before}
+        if through_http:
+            assert (await api.post(f"{path}/{action}", **wanted))["count"] == 1
+        else:
+            assert await getattr(db.dlq, action)("t", **wanted) == 1
+        assert await listed() == ["b", "c"]

@@ -13,20 +13,19 @@ from collections import defaultdict, deque
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final, NamedTuple, Self
+from typing import Any, Final, Self, TypeAlias
 
 import anyio
+from msgspec.structs import asdict
 
 from chronosdb.client.arguments import check_count, check_name, check_rate, time_ms
-from chronosdb.client.checked_column import checked_column
 from chronosdb.client.consuming.runs import encode_runs, runs_of
 from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.publisher import IN_FLIGHT_BYTES, publish_request
-from chronosdb.client.results import text_id
 from chronosdb.client.topics import Topics
-from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
+from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.effects import Verb
@@ -38,15 +37,19 @@ from chronosdb.wire.letters import (
     REDRIVE_PREFIX,
     SUFFIX,
     FailureInfo,
+    Letter,
+    Selection,
     dead_letter_topic,
-    split_failure_info,
     with_original_id,
 )
 from chronosdb.wire.limits import MAX_TIME_MS
-from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
+from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS, LetterRange
 
 # Not under "chronosdb.client", which is silent unless the application configures logging.
 logger = logging.getLogger("chronosdb.dlq")
+
+#: The ids and the ranges of a retry request; None selects all.
+_RetryBatch: TypeAlias = tuple[list[str] | None, list[LetterRange] | None]
 
 PAGE_ROWS: Final = 1000
 
@@ -92,22 +95,6 @@ class Found:
     row: Row
 
 
-@dataclass(frozen=True, slots=True)
-class Filter:
-    """Criteria that select dead letters. A field that is None matches everything."""
-
-    ids: frozenset[str] | None = None
-    group: str | None = None
-    before_ms: int | None = None
-
-    def matches(self, letter: DeadLetter) -> bool:
-        return (
-            (self.ids is None or letter.id in self.ids or letter.message_id in self.ids)
-            and self.group in {None, letter.group}
-            and (self.before_ms is None or letter.failed_ts < self.before_ms)
-        )
-
-
 class Pages:
     """An iterator over pages of matching dead letters, oldest first within each partition."""
 
@@ -117,7 +104,7 @@ class Pages:
         cluster: Cluster,
         topics: Topics,
         topic: str,
-        selection: Filter,
+        selection: Selection,
         *,
         create_group: bool = False,
     ) -> None:
@@ -126,7 +113,7 @@ class Pages:
         self._topic = check_name("topic", topic)
         self._name = dead_letter_topic(topic)
         self._filter = selection
-        #: Whether to create the redrive group in partitions with matches; see `_new_id`.
+        #: Whether to create the redrive group in partitions with matches; see `_found`.
         self._create_group = create_group
         #: The (partition, position) pairs left to read; None before the first page.
         self._places: deque[tuple[int, int]] | None = None
@@ -142,7 +129,7 @@ class Pages:
         partition, position = self._places[0]
         request = m.ListDeadLetters(0, self._name, partition, position, PAGE_ROWS)
         page = await self._cluster.call(request)
-        found = self._matching(partition, page)
+        found = _letters(self._name, partition, page, self._filter)
         if found and self._create_group and page.since_ms is None:
             # Settling no letters only creates the group.
             nothing = encode_runs(())
@@ -150,15 +137,11 @@ class Pages:
                 m.SettleDeadLetters(0, self._name, partition, nothing, "redriven")
             )
             page = await self._cluster.call(request)
-            found = self._matching(partition, page)
+            found = _letters(self._name, partition, page, self._filter)
         self._places.popleft()
         if page.next is not None:
             self._places.appendleft((partition, page.next))
         return found
-
-    def _matching(self, partition: int, page: m.DeadLettersPage) -> list[Found]:
-        found = _letters(self._name, partition, page)
-        return [one for one in found if self._filter.matches(one.letter)]
 
     async def _partitions(self) -> int:
         try:
@@ -189,83 +172,35 @@ class Letters:
         return self._waiting.popleft()
 
 
-class _Place(NamedTuple):
-    topic: str
-    partition: int
-    position: int
-    offset: int
-    published_ms: int
-    #: When the redrive group was created or last reset.
-    since_ms: int | None
+def _letters(topic: str, partition: int, page: m.DeadLettersPage, wanted: Selection) -> list[Found]:
+    return [_found(topic, partition, letter, page.since_ms) for letter in wanted.of(page)]
 
 
-def _letters(topic: str, partition: int, page: m.DeadLettersPage) -> Sequence[Found]:
-    if not page.batch:
-        return []
-    batch = EventBatch(page.batch)
-    columns = (
-        checked_column("positions", page.positions, batch.count),
-        checked_column("offsets", page.offsets, batch.count),
-        checked_column("published", page.published, batch.count),
+def _found(topic: str, partition: int, stored: Letter, since_ms: int | None) -> Found:
+    """Convert a letter. `since_ms` is when the redrive group was created or last reset."""
+    batch, i = stored.batch, stored.row
+    key, payload = batch.key(i), batch.payload(i)
+    failure = stored.failure or FailureInfo(
+        "", "", 0, topic.removesuffix(SUFFIX), partition, stored.offset, stored.id, batch.due[i]
     )
-    return [
-        _found(_Place(topic, partition, *place, page.since_ms), batch, i)
-        for i, place in enumerate(zip(*columns, strict=True))
-    ]
-
-
-def _found(place: _Place, batch: EventBatch, i: int) -> Found:
-    """Decode the dead letter at index `i` of a batch that the node returned."""
-    message_id, key, payload = batch.message_id(i), batch.key(i), batch.payload(i)
-    name = text_id(message_id)
-    failure, meta = split_failure_info(batch.meta(i))
-    failure = failure or _default_failure_info(place, name, batch.due[i])
     letter = DeadLetter(
-        id=name,
-        topic=failure.topic,
-        partition=failure.partition,
-        offset=failure.offset,
-        message_id=failure.message_id,
-        schedule_ts=failure.schedule_ts,
-        group=failure.group,
-        reason=failure.reason,
-        attempts=failure.attempts,
-        failed_ts=place.published_ms,
+        **asdict(failure),
+        id=stored.id,
+        failed_ts=stored.failed_ms,
         payload=payload,
-        meta=decode_meta(meta),
+        meta=decode_meta(stored.meta),
         key=key,
     )
-    meta = with_original_id(meta, failure.message_id)
+    # The id is the same for each attempt to redrive the letter, until the group is reset.
+    origin = (topic, partition, stored.offset, stored.failed_ms, since_ms, batch.message_id(i))
+    whole = (*origin, ORIGINAL_ID)  # Older clients omit this header, so their ids would conflict.
+    new_id = REDRIVE_PREFIX + hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest()
     # An event that a transaction failed to publish has no offset, and may not be due yet.
-    is_early = failure.offset < 0 and place.published_ms < failure.schedule_ts <= MAX_TIME_MS
+    is_early = failure.offset < 0 and stored.failed_ms < failure.schedule_ts <= MAX_TIME_MS
     due_ms = failure.schedule_ts if is_early else NOW
-    row = Row(_new_id(place, message_id), due_ms, key or b"", meta, payload, RELATIVE)
-    return Found(place.partition, place.position, letter, row)
-
-
-def _default_failure_info(place: _Place, name: str, due_ms: int) -> FailureInfo:
-    """Build placeholder failure details for an event published directly to a dead-letter topic."""
-    topic = place.topic.removesuffix(SUFFIX)
-    return FailureInfo("", "", 0, topic, place.partition, place.offset, name, due_ms)
-
-
-def _new_id(place: _Place, message_id: bytes) -> bytes:
-    """Derive a deterministic id for a republished dead letter, so that retries are deduplicated.
-
-    An internal consumer group tracks which dead letters were republished. The id is a hash that
-    includes the time of that group's creation or last reset, so the group must already exist.
-    """
-    whole = (
-        place.topic,
-        place.partition,
-        place.offset,
-        place.published_ms,
-        place.since_ms,
-        message_id,
-        ORIGINAL_ID,  # Older clients omit this header, so their ids would conflict.
-    )
-    digest = hashlib.blake2b(repr(whole).encode(), digest_size=16).hexdigest()
-    return (REDRIVE_PREFIX + digest).encode()
+    meta = with_original_id(stored.meta, failure.message_id)
+    row = Row(new_id.encode(), due_ms, key or b"", meta, payload, RELATIVE)
+    return Found(partition, stored.position, letter, row)
 
 
 class _Pacer:
@@ -292,6 +227,9 @@ class DeadLetters:
     `topic` may name the original topic or its dead-letter topic, and an id may be the dead letter's
     or the original event's. Retried, redriven and purged dead letters are no longer listed. To
     restore them, call `reset_group("<topic>.dlq", "chronos.redrive", to="earliest")`.
+
+    Letters are selected by `ids`, the `group` that failed, the exact `reason`, and a time `before`
+    which they failed.
     """
 
     def __init__(self, cluster: Cluster, topics: Topics, now_ms: Callable[[], int]) -> None:
@@ -300,17 +238,21 @@ class DeadLetters:
         self._topics = topics
 
     def list(
-        self, topic: str, *, group: str | None = None, limit: int | None = None
+        self,
+        topic: str,
+        *,
+        group: str | None = None,
+        reason: str | None = None,
+        before: Time | None = None,
+        limit: int | None = None,
     ) -> AsyncIterator[DeadLetter]:
         """Iterate over a topic's dead letters, oldest first within each partition.
-
-        Pass `group` to list only that group's failures.
 
         Raises:
             NotFound: no such topic.
         """
         checked = None if limit is None else check_count("limit", limit, 1, 2**63 - 1)
-        return Letters(self._pages(topic, Filter(group=group)), checked)
+        return Letters(self._pages(topic, self._select(None, group, reason, before)), checked)
 
     async def inspect(self, topic: str, message_id: MessageId) -> DeadLetter | None:
         """Return the first dead letter with this id, or None.
@@ -318,7 +260,7 @@ class DeadLetters:
         Raises:
             NotFound: no such topic.
         """
-        async for page in self._pages(topic, _filter([message_id], None)):
+        async for page in self._pages(topic, self._select([message_id], None, None, None)):
             for found in page:
                 return found.letter
         return None
@@ -329,6 +271,8 @@ class DeadLetters:
         *,
         ids: Iterable[MessageId] | None = None,
         group: str | None = None,
+        reason: str | None = None,
+        before: Time | None = None,
         rate: float | None = None,
         progress: Callable[[int], object] | None = None,
     ) -> int:
@@ -342,6 +286,8 @@ class DeadLetters:
             topic: The topic whose dead letters are retried.
             ids: Retry only these letters.
             group: Retry only this group's letters.
+            reason: Retry only the letters with exactly this reason.
+            before: Retry only the events that failed before this time.
             rate: The maximum number of events per second.
             progress: Called after each batch with the number retried so far.
 
@@ -358,8 +304,10 @@ class DeadLetters:
             limit=pacer.batch_size,
         )
         retried = skipped = 0
-        for some in _id_batches(_filter(ids, group).ids):
-            remaining = None
+        for some, extent in await self._retry_batches(
+            topic, self._select(ids, group, reason, before)
+        ):
+            remaining = extent
             while remaining is None or remaining:
                 await pacer.wait()
                 done = await self._cluster.call(request(0, ids=some, remaining=remaining))
@@ -383,6 +331,8 @@ class DeadLetters:
         *,
         ids: Iterable[MessageId] | None = None,
         group: str | None = None,
+        reason: str | None = None,
+        before: Time | None = None,
         rate: float | None = None,
     ) -> int:
         """Republish dead letters to their original topic, and return their number.
@@ -390,7 +340,7 @@ class DeadLetters:
         The events are due immediately and get new ids; the header "chronos.original_id" has the old
         one. Every group receives them, and a warning is logged if that includes groups other than
         the one that failed: use `retry` to avoid this. An interrupted redrive is safe to repeat.
-        `ids` and `group` restrict the selection, and `rate` limits the events per second.
+        `rate` limits the events per second.
         An event that a transaction failed to publish keeps its due time.
 
         Raises:
@@ -400,7 +350,8 @@ class DeadLetters:
         pacer, count = _Pacer(rate), 0
         # Not the topic in a letter's headers, which any publisher of the dead-letter topic can set.
         source = check_name("topic", topic).removesuffix(SUFFIX)
-        async for letters in self._pages(topic, _filter(ids, group), create_group=True):
+        wanted = self._select(ids, group, reason, before)
+        async for letters in self._pages(topic, wanted, create_group=True):
             page = _events_among(letters)
             if page and not count:
                 await self._warn_of_other_groups(source, page[0].letter)
@@ -419,24 +370,51 @@ class DeadLetters:
         *,
         ids: Iterable[MessageId] | None = None,
         group: str | None = None,
+        reason: str | None = None,
         before: Time | None = None,
     ) -> int:
         """Discard dead letters, and return their number.
 
-        All are discarded unless you select by `ids`, `group`, or failure time (`before`).
+        All are discarded unless you select some.
 
         Raises:
             NotFound: no such topic.
             TypeError: `before` is a naive datetime.
         """
-        before_ms = None if before is None else time_ms("before", before, self._now_ms)
         count = 0
-        async for page in self._pages(topic, _filter(ids, group, before_ms)):
+        async for page in self._pages(topic, self._select(ids, group, reason, before)):
             await self._settle(topic, page, "purged")
             count += len(page)
         return count
 
-    def _pages(self, topic: str, selection: Filter, *, create_group: bool = False) -> Pages:
+    def _select(
+        self,
+        ids: Iterable[MessageId] | None,
+        group: str | None,
+        reason: str | None,
+        before: Time | None,
+    ) -> Selection:
+        if isinstance(ids, str):  # A str would be iterated character by character.
+            raise TypeError(f"ids must be a collection such as [{ids!r}], not a str")
+        if not isinstance(reason, str | None):
+            raise TypeError(f"reason must be a str, not {type(reason).__name__}")
+        before_ms = None if before is None else time_ms("before", before, self._now_ms)
+        return Selection(
+            None if ids is None else frozenset(map(str, ids)), group, reason, before_ms
+        )
+
+    async def _retry_batches(self, topic: str, wanted: Selection) -> Sequence[_RetryBatch]:
+        """Split a selection into requests, which can select only by id, group and position."""
+        if wanted.reason is None and wanted.before_ms is None:
+            return [(some, None) for some in _id_batches(wanted.ids)]
+        # List all first, so that an event that fails again is left alone.
+        return [
+            (some, [(page[0].partition, page[0].position, page[-1].position + 1)])
+            async for page in self._pages(topic, wanted)
+            for some in _id_batches(frozenset(found.letter.id for found in page))
+        ]
+
+    def _pages(self, topic: str, selection: Selection, *, create_group: bool = False) -> Pages:
         return Pages(self._cluster, self._topics, topic, selection, create_group=create_group)
 
     async def _warn_of_other_groups(self, topic: str, letter: DeadLetter) -> None:
@@ -502,11 +480,3 @@ def _id_batches(ids: frozenset[str] | None) -> Sequence[list[str] | None]:
         return [None]
     checked = sorted(check_message_id(one).decode() for one in ids)
     return [checked[at : at + MAX_RETRY_IDS] for at in range(0, len(checked), MAX_RETRY_IDS)]
-
-
-def _filter(
-    ids: Iterable[MessageId] | None, group: str | None, before_ms: int | None = None
-) -> Filter:
-    if isinstance(ids, str):  # A str would be iterated character by character.
-        raise TypeError(f"ids must be a collection such as [{ids!r}], not a str")
-    return Filter(None if ids is None else frozenset(map(str, ids)), group, before_ms)

@@ -6,11 +6,11 @@ from collections import defaultdict
 from collections.abc import Iterable
 from typing import Final, NamedTuple
 
-from chronosdb.client.checked_column import checked_column
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.wire import messages as m
+from chronosdb.wire.checked_column import checked_column
 
 #: Delivery states: unsettled, acked or nacked or released, and lease lost.
 OPEN: Final = 0

@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from functools import cached_property
 
-from chronosdb.client.results import text_id
 from chronosdb.wire import EventBatch
+from chronosdb.wire.text import text_id
 
 
 class ReadBatch(EventBatch):

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from itertools import chain
 from typing import TypeAlias
 
-from chronosdb.client.checked_column import checked_column
+from chronosdb.wire.checked_column import checked_column
 
 Run: TypeAlias = tuple[int, int]
 

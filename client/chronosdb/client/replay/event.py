@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from chronosdb.client.checked_column import checked_column
 from chronosdb.client.consuming.event_view import EventView
 from chronosdb.client.consuming.read_batch import ReadBatch
 from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import TARGETED
+from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.messages.replay import REPLAYED_STATES, ReplayBy
 
 

@@ -6,18 +6,17 @@ from contextlib import suppress
 from typing import Final
 
 import numpy as np
-import trio
 
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.reader import Fired, decode
 from chronosdb.node.partition.writing.produce import OutOfSequence, Sequenced, StaleProducer
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects
-from chronosdb.wire.errors import ChronosError
 
 __all__ = ["OutOfSequence", "Sequenced", "StaleProducer", "cancel_elsewhere", "first_position"]
 
@@ -65,25 +64,13 @@ async def cancel_elsewhere(
         if verb and (batch.key(i) is None or partition.find(batch.message_id(i)) is None)
     ]
     work = ((i, p) for i in rows for p in range(partitions) if p != partition.id.partition)
-    errors: list[ChronosError] = []
 
-    async def cancel(i: int, index: int) -> None:
+    async def cancel(place: tuple[int, int]) -> None:
+        i, index = place
         if (key := batch.key(i)) is not None:
             found = await router.call(m.Get(NO_REQUEST, topic, index, batch.message_id(i)))
             if not found.state or EventBatch(found.batch).key(0) != key:
                 return
         await router.call(m.Change(NO_REQUEST, topic, index, batch.message_id(i), None))
 
-    async def run() -> None:
-        try:
-            for i, index in work:
-                await cancel(i, index)
-                await trio.lowlevel.checkpoint()
-        except ChronosError as error:
-            errors.append(error)
-
-    async with trio.open_nursery() as nursery:
-        for _ in range(min(_CONCURRENT_CANCELS, len(rows) * (partitions - 1))):
-            nursery.start_soon(run)
-    if errors:
-        raise errors[0]
+    await run_each(work, cancel, _CONCURRENT_CANCELS)

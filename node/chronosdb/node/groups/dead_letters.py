@@ -15,12 +15,10 @@ from __future__ import annotations
 import hashlib
 import logging
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import islice
-from typing import Final, NamedTuple
-
-import trio
+from typing import Final, TypeAlias
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import SCAN
@@ -36,34 +34,26 @@ from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, RetryLetters
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.tasks import run_each
 from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.sched import Grant, RunSet
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE, TARGETED
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
-from chronosdb.wire.letters import SUFFIX, dead_letter_topic, split_failure_info
+from chronosdb.wire.letters import SUFFIX, Letter, Selection, dead_letter_topic
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages import REDRIVE_GROUP
 from chronosdb.wire.messages.dead_letters import LetterRange
 
 logger = logging.getLogger(__name__)
 
+_Copier: TypeAlias = Callable[[Letter], Row]
+
 #: Maximum number of letters per page.
 _LETTERS_MAX: Final = 256
 #: A redriven dead letter counts as acked, because its event is back in the source topic.
 _SETTLE_REASONS: Final = {"redriven": SettleReason.ACKED, "purged": SettleReason.PURGED}
-
-
-class _Letter(NamedTuple):
-    position: int
-    #: Empty for an event that was published directly to the dead-letter topic.
-    group: str
-    original_id: str
-    #: The original event's partition, and when the event became a dead letter.
-    partition: int
-    failed_ms: int
-    copy: Row
 
 
 class DeadLetters:
@@ -151,50 +141,46 @@ class DeadLetters:
         settle = partial(self._mark, leader, reason=SettleReason.ACKED)
         await settle(())  # Creates the redrive group, whose start time is part of each copy's id.
         page = await _page(self._broker.partition(name, index), start, MAX_PAGE_ROWS)
-        letters = [letter for letter in _matching(page, request) if letter.position < stop]
+        wanted = Selection(None if request.ids is None else frozenset(request.ids), request.group)
+        letters = [letter for letter in wanted.of(page) if letter.position < stop]
         start = (
             letters[request.limit].position if len(letters) > request.limit else page.next or stop
         )
         del letters[request.limit :]
-        stored = await self._copy(name.removesuffix(SUFFIX), letters)
+        copy = partial(_copy_of, partition=index, since_ms=page.since_ms)
+        stored = await self._copy(name.removesuffix(SUFFIX), letters, copy)
         await settle(stored)
         remaining = [(index, start, stop)] if start < stop else []
         return m.DeadLettersRetried(NO_REQUEST, len(stored), len(letters) - len(stored), remaining)
 
-    async def _copy(self, topic: str, letters: Sequence[_Letter]) -> RunSet:
+    async def _copy(self, topic: str, letters: Sequence[Letter], copy: _Copier) -> RunSet:
         """Copy the letters of native groups to `topic`; return the positions of those stored."""
         info = self._broker.topic(topic)
-        by_target: defaultdict[int, list[_Letter]] = defaultdict(list)
+        by_target: defaultdict[int, list[Letter]] = defaultdict(list)
         for letter in letters:
             group = self._metadata.view.groups.get((topic, letter.group))
             if group is not None and group.mode != KAFKA_MODE:  # A fetch hides targeted events.
                 by_target[_target(letter, info)].append(letter)
         stored = RunSet()
-        errors: list[ChronosError] = []
 
         async def publish(target: int) -> None:
-            try:
-                for letter in await self._publish(topic, target, by_target[target]):
-                    stored.add(letter.position, letter.position + 1)
-            except ChronosError as error:
-                errors.append(error)
+            for letter in await self._publish(topic, target, by_target[target], copy):
+                stored.add(letter.position, letter.position + 1)
 
-        async with trio.open_nursery() as nursery:
-            for target in by_target:
-                nursery.start_soon(publish, target)
-        if errors:
-            raise errors[0]
+        await run_each(by_target, publish, len(by_target))
         return stored
 
-    async def _publish(self, topic: str, target: int, letters: list[_Letter]) -> list[_Letter]:
+    async def _publish(
+        self, topic: str, target: int, letters: list[Letter], copy: _Copier
+    ) -> list[Letter]:
         """Publish copies in order, splitting a batch that is too large; return those stored."""
-        batch = EventBatch(encode_batch([letter.copy for letter in letters]))
+        batch = EventBatch(encode_batch([copy(letter) for letter in letters]))
         try:
             await self._router.publish(topic, target, batch)
         except InvalidArgument as error:
             if half := len(letters) // 2:
-                first = await self._publish(topic, target, letters[:half])
-                return first + await self._publish(topic, target, letters[half:])
+                first = await self._publish(topic, target, letters[:half], copy)
+                return first + await self._publish(topic, target, letters[half:], copy)
             logger.warning(
                 "cannot retry dead letter %r of topic %s: %s", letters[0].original_id, topic, error
             )
@@ -253,32 +239,24 @@ def _first(limit: int, runs: Sequence[Run]) -> list[Run]:
     return taken
 
 
-def _target(letter: _Letter, topic: TopicInfo) -> int:
+def _target(letter: Letter, topic: TopicInfo) -> int:
     """Return the partition that holds the other events with a letter's key.
 
     Kafka producers hash keys differently, so ours decides only if the topic was created again.
     """
-    if letter.failed_ms >= topic.created_ms and 0 <= letter.partition < topic.partitions:
-        return letter.partition
-    return partition_for(letter.copy.key or None, letter.original_id.encode(), topic.partitions)
+    original = letter.failure.partition if letter.failure else 0
+    if letter.failed_ms >= topic.created_ms and 0 <= original < topic.partitions:
+        return original
+    return partition_for(
+        letter.batch.key(letter.row), letter.original_id.encode(), topic.partitions
+    )
 
 
-def _matching(page: m.DeadLettersPage, request: RetryLetters) -> list[_Letter]:
-    """Return the letters of a page that a request selects, each with the event to publish."""
-    if not page.batch:
-        return []
-    batch, published = EventBatch(page.batch), page.published.cast("q")
-    ids = None if request.ids is None else set(request.ids)
-    letters = []
-    for i, position in enumerate(page.positions.cast("q")):
-        letter_id, meta = batch.message_id(i).decode(errors="replace"), batch.meta(i)
-        failure, _ = split_failure_info(meta)
-        group, original_id = (failure.group, failure.message_id) if failure else ("", letter_id)
-        if request.group in {None, group} and (ids is None or ids & {letter_id, original_id}):
-            origin = repr((request.partition, position, published[i], page.since_ms, letter_id))
-            copy_id = "retry-" + hashlib.blake2b(origin.encode(), digest_size=16).hexdigest()
-            key, payload = batch.key(i) or b"", batch.payload(i)
-            copy = Row(copy_id.encode(), NOW, key, meta, payload, RELATIVE | TARGETED)
-            partition = failure.partition if failure else 0
-            letters.append(_Letter(position, group, original_id, partition, published[i], copy))
-    return letters
+def _copy_of(letter: Letter, partition: int, since_ms: int | None) -> Row:
+    """Return the targeted event that retries a letter of a dead-letter partition."""
+    batch, i = letter.batch, letter.row
+    letter_id = batch.message_id(i).decode(errors="replace")
+    origin = repr((partition, letter.position, letter.failed_ms, since_ms, letter_id))
+    copy_id = "retry-" + hashlib.blake2b(origin.encode(), digest_size=16).hexdigest()
+    key = batch.key(i) or b""
+    return Row(copy_id.encode(), NOW, key, batch.meta(i), batch.payload(i), RELATIVE | TARGETED)

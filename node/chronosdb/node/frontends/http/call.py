@@ -10,6 +10,7 @@ import trio
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.service import Session
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wire.errors import ChronosError
 
 P = ParamSpec("P")
@@ -64,26 +65,11 @@ class Call:
 
 
 async def each(partitions: Iterable[int], run: Callable[[int], Awaitable[T]]) -> list[T]:
-    """Run a function on partitions concurrently, and return the results in partition order.
-
-    After an error, the calls in progress finish, no more start, and the first error is raised.
-    """
-    waiting = sorted(partitions, reverse=True)
+    """Run a function on partitions, and return the results in partition order; see `run_each`."""
     results: dict[int, T] = {}
-    errors: list[ChronosError] = []
 
-    async def work() -> None:
-        while waiting and not errors:
-            partition = waiting.pop()
-            try:
-                results[partition] = await run(partition)
-            except ChronosError as error:
-                errors.append(error)
-            await trio.lowlevel.checkpoint()
+    async def collect(partition: int) -> None:
+        results[partition] = await run(partition)
 
-    async with trio.open_nursery() as nursery:
-        for _ in waiting[:_CONCURRENT_PARTITIONS]:
-            nursery.start_soon(work)
-    if errors:
-        raise errors[0]
+    await run_each(sorted(partitions), collect, _CONCURRENT_PARTITIONS)
     return [results[partition] for partition in sorted(results)]

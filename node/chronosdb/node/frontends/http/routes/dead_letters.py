@@ -25,17 +25,15 @@ from chronosdb.node.frontends.http.models import (
     MessageId,
     Name,
     Output,
-    column_fields,
+    Time,
     event_fields,
+    time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
-from chronosdb.wire import EventBatch, limits
-from chronosdb.wire.errors import (
-    AuthError,
-    InvalidArgument,
-    NotFound,
-)
-from chronosdb.wire.letters import SUFFIX, FailureInfo, dead_letter_topic, split_failure_info
+from chronosdb.wire import limits
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import AuthError, InvalidArgument, NotFound
+from chronosdb.wire.letters import SUFFIX, FailureInfo, Letter, Selection, dead_letter_topic
 from chronosdb.wire.messages.base import Count
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 
@@ -46,15 +44,16 @@ _LISTING: Final = Listing[int](Count)
 
 
 class LetterFilter(Input):
-    """The group that failed, and the exact reason."""
+    """The group that failed, the exact reason, and a time before which the event failed."""
 
     group: Name | None = None
     reason: str | None = None
+    before: Time | None = None
 
-    def matches(self, failure: FailureInfo | None) -> bool:
-        """Return whether the filter selects a letter with these failure details."""
-        group, reason = (failure.group, failure.reason) if failure else ("", "")
-        return self.group in {None, group} and self.reason in {None, reason}
+    def selection(self, now_ms: int, ids: frozenset[str] | None = None) -> Selection:
+        """Return the filter as a selection."""
+        before_ms = time_ms("before", self.before, now_ms, bound=True)
+        return Selection(ids, self.group, self.reason, before_ms)
 
 
 class LetterQuery(LetterFilter):
@@ -66,7 +65,7 @@ class LetterQuery(LetterFilter):
 
 
 class LetterSelection(LetterFilter):
-    """Dead letters by group, reason and id (their own or the original). Otherwise set `all`."""
+    """Dead letters by group, reason, time and id (their own or the original). Otherwise set `all`."""
 
     ids: Annotated[frozenset[MessageId], Meta(max_length=limits.MAX_PAGE_ROWS)] | None = None
     all: bool = False
@@ -74,8 +73,12 @@ class LetterSelection(LetterFilter):
     cursor: Cursor = ""
 
     def __post_init__(self) -> None:
-        if not (self.all or self.dry_run) and {self.ids, self.group, self.reason} == {None}:
-            raise InvalidArgument('give ids, group or reason, or "all": true for every dead letter')
+        if not (self.all or self.dry_run) and {self.ids, self.group, self.reason, self.before} == {
+            None
+        }:
+            raise InvalidArgument(
+                'give ids, group, reason or before, or "all": true for every dead letter'
+            )
 
 
 class DeadLetter(Event):
@@ -97,9 +100,18 @@ async def list_dead_letters(call: Call, topic: Name, query: LetterQuery) -> Dead
     """List the dead letters that were neither retried nor purged, oldest first."""
     if not (partitions := await _partitions(call, topic)):
         return DeadLetterPage([], None)
-    filtered = (query.group, query.reason) != (None, None)
-    rows = MAX_RETRY_IDS if filtered else share(query.limit, partitions)[0]
-    read = partial(_read, call, topic, query, limit=rows, max_payload=query.max_payload)
+    wanted = query.selection(call.now_ms())
+    rows = share(query.limit, partitions)[0] if wanted == Selection() else MAX_RETRY_IDS
+
+    async def read(partition: int, position: int | None) -> Chunk[int, DeadLetter]:
+        page = await _read(call, topic, partition, position, rows)
+        chunk = Chunk[int, DeadLetter](deque(), page.next)
+        for letter in wanted.of(page):
+            convert = partial(_converted, letter, partition, query.max_payload)
+            nbytes = len(letter.batch.body(letter.row))
+            chunk.rows.append(Row(letter.failed_ms, letter.position + 1, nbytes, convert))
+        return chunk
+
     return DeadLetterPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
 
 
@@ -111,8 +123,8 @@ async def retry_dead_letters(call: Call, topic: Name, body: LetterSelection) -> 
     """
     call.require(Action.PUBLISH, topic.removesuffix(SUFFIX))
 
-    async def retry(partition: int, letters: list[DeadLetter]) -> int:
-        ids = [letter.message_id for letter in letters]
+    async def retry(partition: int, letters: list[Letter]) -> int:
+        ids = [letter.id for letter in letters]
         extent = [(partition, letters[0].position, letters[-1].position + 1)]
         return (await call.session.retry_dead_letters(topic, ids=ids, remaining=extent)).skipped
 
@@ -123,7 +135,7 @@ async def retry_dead_letters(call: Call, topic: Name, body: LetterSelection) -> 
 async def purge_dead_letters(call: Call, topic: Name, body: LetterSelection) -> Affected:
     """Discard dead letters."""
 
-    async def purge(partition: int, letters: list[DeadLetter]) -> int:
+    async def purge(partition: int, letters: list[Letter]) -> int:
         runs = array("q", (letter.position + end for letter in letters for end in (0, 1)))
         name = dead_letter_topic(topic)
         await call.session.settle_dead_letters(name, partition, memoryview(bytes(runs)), "purged")
@@ -136,34 +148,30 @@ async def _change(
     call: Call,
     topic: str,
     selection: LetterSelection,
-    change: Callable[[int, list[DeadLetter]], Awaitable[int]],
+    change: Callable[[int, list[Letter]], Awaitable[int]],
 ) -> Affected:
     """Pass the selected letters, page by page, to `change`, which returns how many it skipped."""
     call.require(Action.CHANGE, dead_letter_topic(topic))
-    partitions, result, ids = await _partitions(call, topic), Affected(), selection.ids
-    read = partial(_read, call, topic, selection, limit=MAX_RETRY_IDS, max_payload=0)
+    partitions, result = await _partitions(call, topic), Affected()
     began_ms, cursor = _continued(selection.cursor) if selection.cursor else (call.now_ms(), "")
+    wanted = selection.selection(began_ms, selection.ids)
     changed: set[tuple[str, str]] = set()
 
-    def may_have_failed_again(letter: DeadLetter) -> bool:
+    def may_have_failed_again(letter: Letter) -> bool:
         """Such a letter is left alone, or a retry might never end."""
-        return letter.published_ts >= began_ms and (bool(cursor) or _origin(letter) in changed)
+        origin = letter.group, letter.original_id
+        return letter.failed_ms >= began_ms and (bool(cursor) or origin in changed)
 
     async def step(partition: int, position: int | None) -> int | None:
-        chunk = await read(partition, position)
-        letters = [
-            letter
-            for letter in (row.convert() for row in chunk.rows)
-            if (ids is None or ids & {letter.message_id, _origin(letter)[1]})
-            and not may_have_failed_again(letter)
-        ]
+        page = await _read(call, topic, partition, position, MAX_RETRY_IDS)
+        letters = [letter for letter in wanted.of(page) if not may_have_failed_again(letter)]
         skipped = 0
         if letters and not selection.dry_run:
-            changed.update(map(_origin, letters))
+            changed.update((letter.group, letter.original_id) for letter in letters)
             skipped = await call.retry(change, partition, letters)
         result.count += len(letters) - skipped
         result.skipped += skipped
-        return chunk.next
+        return page.next
 
     rest = await _LISTING.walk(call, partitions, step, cursor)
     result.stop_at(rest and f"{began_ms}.{rest}")
@@ -177,12 +185,6 @@ def _continued(cursor: str) -> tuple[int, str]:
     return int(match[1]), match[2]
 
 
-def _origin(letter: DeadLetter) -> tuple[str, str]:
-    """Return the group that failed and the event's original id."""
-    failure = letter.failure
-    return (failure.group, failure.message_id) if failure else ("", letter.message_id)
-
-
 async def _partitions(call: Call, topic: str) -> range:
     """Return the partitions of the dead-letter topic, which exists only after its first letter."""
     with suppress(NotFound):
@@ -193,31 +195,19 @@ async def _partitions(call: Call, topic: str) -> range:
 
 
 async def _read(
-    call: Call,
-    topic: str,
-    wanted: LetterFilter,
-    partition: int,
-    position: int | None,
-    *,
-    limit: int,
-    max_payload: int,
-) -> Chunk[int, DeadLetter]:
+    call: Call, topic: str, partition: int, position: int | None, limit: int
+) -> m.DeadLettersPage:
     name = dead_letter_topic(topic)
-    page = await call.session.list_dead_letters(name, partition, position or 0, limit)
-    chunk = Chunk[int, DeadLetter](deque(), page.next)
-    if not page.batch:
-        return chunk
-    batch, positions = EventBatch(page.batch), page.positions.cast("q")
+    return await call.session.list_dead_letters(name, partition, position or 0, limit)
 
-    def letter(i: int, failure: FailureInfo | None, meta: bytes) -> DeadLetter:
-        fields = event_fields(batch, i, max_payload, meta) | column_fields(page, i)
-        return DeadLetter(
-            **fields, state="fired", partition=partition, position=positions[i], failure=failure
-        )
 
-    for i, published_ms in enumerate(page.published.cast("q")):
-        failure, meta = split_failure_info(batch.meta(i))
-        if wanted.matches(failure):
-            convert = partial(letter, i, failure, meta)
-            chunk.rows.append(Row(published_ms, positions[i] + 1, len(batch.body(i)), convert))
-    return chunk
+def _converted(letter: Letter, partition: int, max_payload: int) -> DeadLetter:
+    return DeadLetter(
+        **event_fields(letter.batch, letter.row, max_payload, letter.meta),
+        state="fired",
+        partition=partition,
+        offset=letter.offset,
+        published_ts=letter.failed_ms,
+        position=letter.position,
+        failure=letter.failure,
+    )

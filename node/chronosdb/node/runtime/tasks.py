@@ -1,0 +1,38 @@
+"""Running one function on many items concurrently."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable
+from itertools import chain, islice
+from typing import TypeVar
+
+import trio
+
+from chronosdb.wire.errors import ChronosError
+
+T = TypeVar("T")
+
+
+async def run_each(items: Iterable[T], run: Callable[[T], Awaitable[None]], limit: int) -> None:
+    """Call `run` on each item, with at most `limit` calls in progress.
+
+    After a ChronosError, the calls in progress finish, no more start, and the first error is raised.
+    """
+    waiting = iter(items)
+    errors: list[ChronosError] = []
+
+    async def work(first: T) -> None:
+        for item in chain((first,), waiting):
+            if errors:
+                return
+            try:
+                await run(item)
+            except ChronosError as error:
+                errors.append(error)
+            await trio.lowlevel.checkpoint()
+
+    async with trio.open_nursery() as nursery:
+        for item in islice(waiting, limit):
+            nursery.start_soon(work, item)
+    if errors:
+        raise errors[0]
