@@ -14,6 +14,7 @@ import trio
 
 from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
+from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.workers.ready_message import READY_DECODER, ReadyMessage
 
 logger = logging.getLogger(__name__)
@@ -59,11 +60,12 @@ class WorkerProcess:
             WorkerFailed: the worker exited before it ever served, or failed while stopping.
             ConfigError: the worker rejected its configuration at the first start.
         """
-        pause_s = _PAUSE_MIN_S
+        backoff = Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S)
         code = await self._run_once(task_status)
         if self.address is None:
             raise _failure(self.name, code)
         while True:
+            pause_s = backoff.next_s()
             logger.error(
                 "process %s ended (%s); restarting it in %g s",
                 self.name,
@@ -79,8 +81,8 @@ class WorkerProcess:
                 # Low memory or an upgrade in progress must not take down the other workers.
                 logger.warning("cannot start worker process %s: %s", self.name, error)
                 code = _NOT_STARTED
-            lasted = trio.current_time() - began_s > _STABLE_S
-            pause_s = _PAUSE_MIN_S if lasted else min(2 * pause_s, _PAUSE_MAX_S)
+            if trio.current_time() - began_s > _STABLE_S:
+                backoff.reset()
 
     async def _run_once(self, task_status: trio.TaskStatus[None]) -> int:
         """Run one process until it exits, and return its exit code."""

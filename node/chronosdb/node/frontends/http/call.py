@@ -9,6 +9,7 @@ import trio
 
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.service import Session
+from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wire.errors import ChronosError
@@ -53,15 +54,14 @@ class Call:
         self, operation: Callable[P, Awaitable[T]], *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Run an idempotent operation, and repeat it after temporary errors such as a failover."""
-        delay_s = 0.02
+        backoff = Backoff(0.02, 0.5)
         while True:
             try:
                 return await operation(*args, **kwargs)
             except ChronosError as error:
                 if not (error.retryable and self.has_time):
                     raise
-            await trio.sleep(delay_s)
-            delay_s = min(2 * delay_s, 0.5)
+            await trio.sleep(backoff.next_s())
 
 
 async def each(partitions: Iterable[int], run: Callable[[int], Awaitable[T]]) -> list[T]:
