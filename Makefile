@@ -68,13 +68,13 @@ campaign: $(READY) ## repeat the fault injection with successive seeds: make cam
 	$(BIN)/python -m tests.prove --hours $(or $(HOURS),8) --seed $(or $(SEED),1)
 
 torture: $(READY) ## check the guarantees over 200 cycles of publish, kill -9 and restart
-	$(BIN)/python -m tests.process.torture --cycles 200
+	$(BIN)/python -m tests.process.load --faults kill,startup --every 0.3 --minutes 0 --count 200
 
 mixed: $(READY) ## check a mixed workload under kills and restarts: make mixed MINUTES=30
-	$(BIN)/python -m tests.process.mixed_load --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
+	$(BIN)/python -m tests.process.load --faults kill,startup,stop,views --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1)
 
 cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: make cluster-load MINUTES=30 SECURE=1
-	$(BIN)/python -m tests.process.cluster_load --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1) $(if $(filter-out 0,$(SECURE)),--secure)
+	$(BIN)/python -m tests.process.load --nodes 3 --rate 5000 --every 15 --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1) $(if $(filter-out 0,$(SECURE)),--secure)
 
 upgrade-test: $(READY) ## roll three nodes from the released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade

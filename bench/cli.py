@@ -20,8 +20,10 @@ from bench.peers import suite
 from bench.pieces import (
     blocking,
     burst,
+    connections,
     dashboard,
     drain,
+    failover,
     handlers,
     idle,
     kafka,
@@ -30,9 +32,11 @@ from bench.pieces import (
     partitions,
     pending,
     publish,
+    rebalance,
     replay,
     replication,
     restart,
+    scale,
     secure,
     steady,
     transactions,
@@ -61,10 +65,14 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "secure": secure.piece,
     "kafka": kafka.piece,
     "workers": workers.piece,
+    "failover": failover.piece,
+    "scale": scale.piece,
+    "rebalance": rebalance.piece,
+    "connections": connections.piece,
 }
 
 #: Pieces that mostly wait, for minutes; they run only when named explicitly.
-_EXPLICIT_ONLY: Final = {"idle"}
+_EXPLICIT_ONLY: Final = ("idle", "failover", "scale", "rebalance", "connections")
 
 #: Help text for each piece parameter. Option defaults come from the piece's signature.
 _HELP: Final = {
@@ -75,7 +83,8 @@ _HELP: Final = {
     "seconds": "Duration of each case.",
     "topics": "Number of topics.",
     "groups": "Number of consumer groups.",
-    "count": "Number of partitions, workers or stored events.",
+    "count": "Number of partitions, workers, connections or stored events.",
+    "members": "Group members per client.",
     "others": "Other events that are pending in the cold cases.",
 }
 
@@ -212,7 +221,7 @@ def _shared_options() -> list[click.Parameter]:
         click.Option(
             ["--runs"],
             type=click.IntRange(min=1),
-            help="Number of runs per case.  [default: 3; idle: 1]",
+            help="Number of runs per case.  [default: 3 for most pieces]",
         ),
         click.Option(
             ["--case", "cases"],
@@ -250,6 +259,6 @@ main: Final = _AllByDefault(
     ],
     help="""Measure a real chronos-node through the client library, on the disk that TMPDIR names.
 
-    Without a COMMAND, run all pieces except idle, with their default sizes.
+    Without a COMMAND, run `all`.
     """,
 )

@@ -1,13 +1,12 @@
 """The benchmark environment: a scratch directory, node processes and client processes.
 
-Each node and client has its own process. The coordinating process only waits, so it does not affect
-the results.
+Each node and client has its own process. The coordinating process usually only waits,
+so it does not affect the results.
 """
 
 from __future__ import annotations
 
 import shutil
-import socket
 import tempfile
 from collections.abc import Callable, Coroutine, Iterator
 from concurrent.futures import Future, ProcessPoolExecutor, ThreadPoolExecutor, wait
@@ -21,6 +20,7 @@ from typing import Any, Final, ParamSpec, Self, TypeAlias, TypeVar
 import anyio
 
 from bench.errors import BenchError
+from bench.host import free_ports
 from bench.node_process import NodeProcess
 from chronosdb.wire.errors import ChronosError
 
@@ -76,7 +76,7 @@ class Lab:
             yield node
 
     @contextmanager
-    def cluster(self, size: int) -> Iterator[list[NodeProcess]]:
+    def cluster(self, size: int, *options: str) -> Iterator[list[NodeProcess]]:
         """Start a new cluster of `size` nodes, and kill them on exit."""
         with self.home() as home, ExitStack() as stack, ThreadPoolExecutor(size) as starters:
             ports = free_ports(size)
@@ -84,7 +84,9 @@ class Lab:
 
             def started(n: int) -> NodeProcess:
                 (home / f"n{n}").mkdir()
-                return NodeProcess(home / f"n{n}", _member(n, ports[n], initial_cluster))
+                return NodeProcess(
+                    home / f"n{n}", [*_member(n, ports[n], initial_cluster), *options]
+                )
 
             # Start concurrently: no node becomes ready until a majority is running.
             starting = [starters.submit(started, n) for n in range(size)]
@@ -105,6 +107,10 @@ class Lab:
         """
         return self.start(work, *args, **kwargs).result(WORK_S_MAX + GRACE_S)
 
+    def run_here(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> T:
+        """Run `work` in this process, so that it can inspect, kill and start nodes."""
+        return _run(partial(work, *args, **kwargs))
+
 
 def _member(number: int, peer_port: int, initial_cluster: str) -> list[str]:
     """Return the command-line options of one node of a new cluster."""
@@ -112,15 +118,6 @@ def _member(number: int, peer_port: int, initial_cluster: str) -> list[str]:
         *("--node-id", f"n{number}", "--initial-cluster", initial_cluster),
         *("--peer-listen", f"127.0.0.1:{peer_port}"),
     ]
-
-
-def free_ports(count: int) -> list[int]:
-    """Return `count` loopback ports that are currently free."""
-    with ExitStack() as stack:
-        servers = [
-            stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(count)
-        ]
-        return [server.getsockname()[1] for server in servers]
 
 
 def _run(work: Callable[[], Work[T]]) -> T:

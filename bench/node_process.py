@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import IO, Final, Self
 
 from bench.errors import BenchError
+from bench.host import resident_bytes
 
 START_S_MAX: Final = 120.0
 STOP_S_MAX: Final = 60.0
@@ -36,11 +37,14 @@ class NodeProcess:
         #: How far the wall clock of the node is ahead of the real one.
         self.shift_ms = shift_ms
         self._errors = directory / "stderr.txt"
+        self._command = [*_command(directory, shift_ms), *options]
+        self.start()
+
+    def start(self) -> None:
+        """Start the node, or start it again on the same address after a kill."""
         started_s = time.monotonic()
         with self._errors.open("ab") as errors:
-            self._process = subprocess.Popen(
-                [*_command(directory, shift_ms), *options], stdout=-1, stderr=errors
-            )
+            self._process = subprocess.Popen(self._command, stdout=-1, stderr=errors)
         try:
             #: HOST:PORT for clients.
             self.address = self._await_address()
@@ -49,6 +53,7 @@ class NodeProcess:
             raise
         #: Time from process start until the node was ready.
         self.ready_s = time.monotonic() - started_s
+        self._command += ["--listen", self.address]
 
     def __enter__(self) -> Self:
         return self
@@ -104,20 +109,20 @@ class NodeProcess:
 
     def rss_bytes(self) -> int:
         """Return the node's current resident memory."""
-        return self._memory_bytes("VmRSS:")
+        return resident_bytes(self.pid)
 
     def peak_rss_bytes(self) -> int:
         """Return the most memory that was resident since the start."""
-        return self._memory_bytes("VmHWM:")
+        return resident_bytes(self.pid, "VmHWM")
 
     def io_counters(self) -> dict[str, int]:
         """Return the counters of /proc/PID/io by name."""
         lines = Path(f"/proc/{self.pid}/io").read_text().splitlines()
         return {name: int(value) for name, value in (line.split(":") for line in lines)}
 
-    def _memory_bytes(self, label: str) -> int:
-        status = Path(f"/proc/{self.pid}/status").read_text()
-        return int(status.partition(label)[2].split()[0]) * 1024
+    def log_text(self) -> str:
+        """Return the node's standard error."""
+        return self._errors.read_text(errors="replace")
 
     def _await_address(self) -> str:
         output = self._process.stdout
@@ -129,8 +134,13 @@ class NodeProcess:
         raise BenchError(f"the node did not start: {self._stderr_tail()}")
 
     def _stderr_tail(self) -> str:
-        lines = self._errors.read_text(errors="replace").splitlines()
+        lines = self.log_text().splitlines()
         return " / ".join(lines[-3:]) or "it wrote nothing to standard error"
+
+
+def addresses(nodes: Sequence[NodeProcess]) -> str:
+    """Return the nodes' addresses as `connect` takes them."""
+    return ",".join(node.address for node in nodes)
 
 
 def cpu_s(pid: int) -> float:

@@ -74,30 +74,22 @@ def _crash_states(budget: Budget) -> list[str]:
     return ["tests.crash", "--states", str(states), "--seed", str(first), "-j", str(budget.jobs)]
 
 
+def _load(budget: Budget, *options: str) -> list[str]:
+    return ["tests.process.load", *options, "--seed", str(budget.seed)]
+
+
 def _kills(budget: Budget) -> list[str]:
-    return [
-        "tests.process.torture",
-        *("--cycles", str(budget.amount(8))),
-        *("--seed", str(budget.seed)),
-    ]
+    amount = ("--minutes", "0", "--count", str(budget.amount(6)))
+    return _load(budget, "--faults", "kill,startup", "--every", "0.3", *amount)
 
 
 def _mixed_load(budget: Budget) -> list[str]:
-    minutes = budget.minutes * 0.13
-    return [
-        "tests.process.mixed_load",
-        *("--minutes", f"{minutes:.2f}"),
-        *("--seed", str(budget.seed)),
-    ]
+    minutes = f"{budget.minutes * 0.13:.2f}"
+    return _load(budget, "--faults", "kill,startup,stop,views", "--minutes", minutes)
 
 
 def _faults(budget: Budget) -> list[str]:
-    minutes = budget.minutes * 0.12
-    return [
-        "tests.process.faults",
-        *("--minutes", f"{minutes:.2f}"),
-        *("--seed", str(budget.seed)),
-    ]
+    return _load(budget, "--every", "0.6", "--minutes", f"{budget.minutes * 0.14:.2f}")
 
 
 def _models(budget: Budget) -> list[str]:

@@ -11,7 +11,8 @@ from typing import Protocol
 
 from bench import publishing, receiving
 from bench.errors import BenchError
-from bench.lab import Lab, free_ports
+from bench.host import free_ports
+from bench.lab import Lab
 from bench.load import Load
 from bench.node_process import NodeProcess
 from bench.peers import clients, native

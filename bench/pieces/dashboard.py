@@ -16,7 +16,8 @@ from bench.ahead import publish_ahead
 from bench.case import Case, Figures, Piece
 from bench.errors import BenchError
 from bench.filling import fill
-from bench.lab import Lab, free_ports
+from bench.host import free_ports
+from bench.lab import Lab
 from bench.load import HOUR_MS, Load, now_ms
 from bench.node_process import NodeProcess
 from bench.quantiles import spread

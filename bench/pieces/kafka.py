@@ -9,7 +9,8 @@ from functools import partial
 from bench import publishing, receiving
 from bench.ahead import ahead
 from bench.case import Case, Figures, Piece
-from bench.lab import Lab, free_ports
+from bench.host import free_ports
+from bench.lab import Lab
 from bench.load import BEYOND_CACHE, Load, now_ms, pending
 from bench.node_process import NodeProcess
 from bench.quantiles import spread

@@ -10,7 +10,7 @@ from typing import Final
 from bench.case import Case, Figures, Piece
 from bench.lab import Lab
 from bench.load import BEYOND_CACHE, Load, now_ms, pending
-from bench.node_process import NodeProcess
+from bench.node_process import NodeProcess, addresses
 from bench.publishing import Pace, publish, publish_singles
 from bench.quantiles import quantile
 
@@ -52,12 +52,11 @@ def _measure_cluster(load: Callable[[], Load], lab: Lab) -> Figures:
 
 
 def _measure(load: Load, nodes: Sequence[NodeProcess], lab: Lab) -> Figures:
-    addresses = ",".join(node.address for node in nodes)
     before_s = sum(node.cpu_s() for node in nodes)
-    spent = lab.run(publish, addresses, load)
+    spent = lab.run(publish, addresses(nodes), load)
     busy_s = sum(node.cpu_s() for node in nodes) - before_s
     pace = Pace(now_ms() + 200, _SINGLES_S, _SINGLES_PER_S)
-    singles = lab.run(publish_singles, addresses, load.topic, 1, pace)
+    singles = lab.run(publish_singles, addresses(nodes), load.topic, 1, pace)
     waits_ms = sorted(singles.ack_ms())
     return {
         "events/s": load.count / spent.wall_s,

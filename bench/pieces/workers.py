@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import socket
 from collections.abc import Sequence
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Final
 
 from bench.case import Case, Figures, Piece
-from bench.lab import Lab, free_ports
+from bench.host import free_ports
+from bench.lab import Lab
 from bench.load import BEYOND_CACHE, Load, pending
 from bench.node_process import NodeProcess, cpu_s
 from bench.prepared import publish_prepared
@@ -60,7 +59,7 @@ def _measure(load: partial[Load], workers: int, lab: Lab) -> Figures:
 def _options(workers: int) -> Sequence[str]:
     if workers == 1:
         return ()
-    peers = f"127.0.0.1:{_free_port_range(workers)}"
+    peers = f"127.0.0.1:{free_ports(workers)[0]}"
     return ("--workers", str(workers), "--workers-port", "0", "--peer-listen", peers)
 
 
@@ -68,16 +67,3 @@ def _workers(supervisor: int) -> list[int]:
     """Return the process ids of a supervisor's children."""
     children = Path(f"/proc/{supervisor}/task").glob("*/children")
     return sorted(int(pid) for path in children for pid in path.read_text().split())
-
-
-def _free_port_range(count: int) -> int:
-    """Return the first of `count` consecutive free ports."""
-    while True:
-        first = free_ports(1)[0]
-        try:
-            with ExitStack() as stack:
-                for port in range(first, first + count):
-                    stack.enter_context(socket.create_server(("127.0.0.1", port)))
-        except (OSError, OverflowError):
-            continue
-        return first

@@ -37,6 +37,24 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
     assert all(result.runs[0].figures["events/s"] > 0 for result in found.results)
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("command", "figure"),
+    [
+        ("failover --case also", "serving s"),
+        ("scale --count 8 --seconds 1", "transfer s"),
+        ("rebalance --count 8 --members 1", "node restarted s"),
+        ("connections --count 200 --seconds 1", "p99 ratio"),
+    ],
+)
+def test_the_long_pieces_run_at_a_small_size(tmp_path: Path, command: str, figure: str) -> None:
+    path = tmp_path / "found.json"
+    result = CliRunner().invoke(main, [*command.split(), "--runs", "1", "--json", str(path)])
+    assert result.exit_code == 0, result.output
+    [table] = read_record(path).tables
+    assert all(result.runs[0].figures[figure] > 0 for result in table.results)
+
+
 def test_the_headline_fills_ten_million_events_only_once():
     shapes = [case.shape for piece in headline.pieces() for case in piece.cases if case.shape]
     large = [shape for shape in shapes if shape.count >= 10_000_000]

@@ -88,6 +88,10 @@ class Cluster:
         """The `tls` and `token` arguments of `connect`."""
         return {"tls": self.pki.ca, "token": self.pki.token} if self.pki else {}
 
+    def logs(self) -> list[Path]:
+        """Return the log file of every node, including replaced ones."""
+        return list(self._directory.glob("*.log"))
+
     @asynccontextmanager
     async def running(self, founders: Iterable[str] = FOUNDERS) -> AsyncIterator[None]:
         """Start a new cluster, wait until it is ready, and kill all nodes on exit."""
@@ -153,13 +157,16 @@ class Cluster:
         async with connect(self.servers, timeout=5, **self.credentials) as db:
             return [one.leader for one in await db.cluster.topic(topic)]
 
-    async def level(self, topic: str) -> bool:
-        """Return whether every partition has a leader and a caught-up replica on every node."""
+    async def level(self, topic: str, *, lagging: bool = False) -> bool:
+        """Return whether every partition has a leader and a caught-up replica on every node.
+
+        With `lagging`, it is enough that the replicas are in sync.
+        """
         async with connect(self.servers, timeout=5, **self.credentials) as db:
             return all(
                 one.leader
                 and len(one.copies) == len(self.nodes)
-                and all(copy.in_sync and copy.lag_bytes in {0, None} for copy in one.copies)
+                and all(copy.in_sync and (lagging or not copy.lag_bytes) for copy in one.copies)
                 for one in await db.cluster.topic(topic)
             )
 

@@ -22,7 +22,7 @@ from typing import Final
 #: _IOR('X', 125, __u32), and the flag that discards unwritten journal data.
 _EXT4_IOC_SHUTDOWN: Final = 0x8004587D
 _NO_LOG_FLUSH: Final = 2
-_IMAGE_BYTES: Final = 512 * 1024 * 1024
+_IMAGE_BYTES: Final = 4 * 1024**3
 _FAKETIME: Final = (
     *("/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/local/lib"),
 )
@@ -182,6 +182,8 @@ class FakeClock:
         return (
             *("env", f"LD_PRELOAD={_library()}", f"FAKETIME_TIMESTAMP_FILE={self._file}"),
             *("FAKETIME_NO_CACHE=1", "FAKETIME_DONT_FAKE_MONOTONIC=1"),
+            # Otherwise timed waits return at once, and threads spin for the GIL.
+            "FAKETIME_FORCE_MONOTONIC_FIX=0",
         )
 
     def set(self, offset_ms: int) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import http.client
 import signal
-import socket
 import sys
 import time
 from collections.abc import AsyncIterator, Sequence
@@ -14,6 +13,7 @@ from pathlib import Path
 
 import trio
 
+from bench.host import free_ports
 from chronosdb.client import Client, Event, connect
 from chronosdb.node.commands.demo.audit import Evidence, gather, read_histories
 from chronosdb.node.commands.demo.ledger import Ledger
@@ -51,9 +51,7 @@ def now_ms() -> int:
 
 def free_port() -> int:
     """Return a loopback port that is currently free."""
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        port: int = server.getsockname()[1]
-        return port
+    return free_ports(1)[0]
 
 
 @asynccontextmanager

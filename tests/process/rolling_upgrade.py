@@ -3,7 +3,7 @@
     python -m tests.process.rolling_upgrade
 
 The released version is extracted from git and uses this environment's libraries. The load and
-checker come from `cluster_load`. The released client runs against the mixed cluster, the finalized
+checker come from `tests.process.load`. The released client runs against the mixed cluster, the finalized
 cluster and an upgraded standalone node.
 """
 
@@ -26,11 +26,11 @@ from rich.console import Console
 
 from chronosdb.client import ChronosError, Conflict, InvalidArgument, connect
 from chronosdb.raft import LATEST_LEVEL, Options
-from tests.process.cluster_load import ClusterLoad, Plan, cluster_load, summary
 from tests.process.harness import NodeDied, NodeProcess
-from tests.process.load_display import workplace
-from tests.process.mixed_faults import HEALED_MS
-from tests.process.mixed_world import TOPIC
+from tests.process.load.display import workplace
+from tests.process.load.plan import HEALED_MS, Plan
+from tests.process.load.run import Load, run_load
+from tests.process.load.world import TOPIC
 from tests.proof.history import Recorder
 from tests.proof.screen import print_verdict
 from tests.tidy.repository import ROOT
@@ -76,7 +76,7 @@ async def expect_refusal(node: NodeProcess, released: Version) -> None:
     node.wrapper = CURRENT
 
 
-class RollingUpgrade(ClusterLoad):
+class RollingUpgrade(Load):
     """The cluster load, with changes of version in place of faults."""
 
     def __init__(self, released: Version, directory: Path, plan: Plan, recorder: Recorder) -> None:
@@ -210,12 +210,10 @@ def main(revision: str, seed: int, rate: float) -> None:
         released = extract(revision, place.path / "released")
         trio.run(upgrade_standalone, released, place.path)
         plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1)
-        result, verdict = cluster_load(
-            place.path, plan, lambda *_: None, partial(RollingUpgrade, released)
-        )
+        result, verdict = run_load(place.path, plan, partial(RollingUpgrade, released))
         print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)
         place.keep = not result.kept
-    click.echo(summary(result))
+    click.echo(result.summary())
     sys.exit(not result.kept)
 
 

@@ -13,10 +13,11 @@ from pathlib import Path
 import pytest
 import trio
 
+from bench.host import free_ports
 from chronosdb.client import AuthError, TlsError, connect, sync
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
-from tests.node.workers.test_processes import Workers, _free_ports
+from tests.node.workers.test_processes import Workers
 from tests.process.cluster_nodes import Cluster
 from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, NodeProcess, events, free_port, http_get, now_ms
@@ -71,7 +72,7 @@ async def publishing(servers: str, topic: str = TOPIC, **credentials) -> AsyncIt
 
 
 async def test_a_generated_cluster_changes_its_ca_under_load(tmp_path: Path, monkeypatch) -> None:
-    first, old, new = _free_ports(6), tmp_path / "old", tmp_path / "new"
+    first, old, new = free_ports(6)[0], tmp_path / "old", tmp_path / "new"
     ports = {"n1": first, "n2": first + 2, "n3": first + 4}
     peers = ",".join(f"{name}=localhost:{port + 1}" for name, port in ports.items())
     for out in (old, new):

@@ -8,7 +8,6 @@ from __future__ import annotations
 import argparse
 import os
 import random
-import socket
 import subprocess
 import sys
 import tempfile
@@ -20,6 +19,8 @@ from pathlib import Path
 from queue import Empty, Queue
 
 from rich.progress import track
+
+from bench.host import free_ports
 
 ROOT = Path(__file__).parents[3]
 NAMES = ("a", "b", "c")
@@ -92,7 +93,7 @@ class Processes:
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
-        self._ports = dict(zip(NAMES, _free_ports(len(NAMES)), strict=True))
+        self._ports = dict(zip(NAMES, free_ports(len(NAMES)), strict=True))
         self.running: dict[str, Process] = {}
         self.acked: set[str] = set()
         for name in NAMES:
@@ -188,16 +189,6 @@ def measure(directory: Path) -> None:
             sys.stdout.write(f"{role}: {process.answer(60)}\n")
     finally:
         cluster.stop()
-
-
-def _free_ports(count: int) -> list[int]:
-    sockets = [socket.socket() for _ in range(count)]
-    for one in sockets:
-        one.bind(("127.0.0.1", 0))
-    ports = [one.getsockname()[1] for one in sockets]
-    for one in sockets:
-        one.close()
-    return ports
 
 
 def main() -> None:

@@ -14,6 +14,7 @@ import pytest
 import trio
 from prometheus_client.parser import text_string_to_metric_families
 
+from bench.host import free_ports
 from chronosdb.client import Client, Conflict, Event, connect
 from tests.process.harness import NodeDied, NodeProcess, free_port, http_get, now_ms
 
@@ -26,7 +27,7 @@ class Workers(NodeProcess):
     """A supervisor process, with helpers for observing its workers."""
 
     def __init__(self, home: Path) -> None:
-        self.peers = f"127.0.0.1:{_free_ports(3)}"
+        self.peers = f"127.0.0.1:{free_ports(3)[0]}"
         self.http = f"127.0.0.1:{free_port()}"
         super().__init__(home / "data", home / "node.log")
         self.ask_for(2)
@@ -57,16 +58,6 @@ class Workers(NodeProcess):
         with trio.fail_after(30):
             while (await http_get(self.http, "/ready"))[0] != (503 if no else 200):  # noqa: ASYNC110
                 await trio.sleep(0.005)
-
-
-def _free_ports(count: int) -> int:
-    """Return the first of `count` consecutive free ports."""
-    while True:
-        first = free_port()
-        with suppress(OSError, OverflowError):
-            for port in range(first, first + count):
-                socket.create_server(("127.0.0.1", port)).close()
-            return first
 
 
 @pytest.fixture
@@ -202,7 +193,7 @@ async def test_workers_end_with_their_supervisor_and_grow_in_number(two: Workers
 @pytest.mark.slow
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 async def test_workers_start_on_the_ipv6_wildcard_address(tmp_path: Path) -> None:
-    first = _free_ports(3)
+    first = free_ports(3)[0]
     async with Workers(tmp_path) as workers:
         workers.options = (
             *("--workers", "2", "--workers-port", str(first), "--peer-listen", workers.peers),

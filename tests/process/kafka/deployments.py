@@ -2,7 +2,8 @@
 
 from contextlib import asynccontextmanager
 
-from tests.node.workers.test_processes import Workers, _free_ports
+from bench.host import free_ports
+from tests.node.workers.test_processes import Workers
 from tests.process.cluster_nodes import Cluster
 from tests.process.harness import free_port
 
@@ -30,7 +31,7 @@ async def deployed(kind, directory):
             yield cluster.servers, cluster.bootstrap
         return
     async with Workers(directory) as node:
-        bootstrap = f"127.0.0.1:{_free_ports(2)}"
+        bootstrap = f"127.0.0.1:{free_ports(2)[0]}"
         if kind == "standalone":
             node.options = ("--http", "off")
         node.options += ("--kafka-listen", bootstrap)

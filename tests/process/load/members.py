@@ -1,4 +1,4 @@
-"""The consumers of the mixed load: a steady, an ordered and a shared group."""
+"""The consumers of the load: a steady, an ordered and a shared group."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ from typing import Final
 
 import trio
 
-from chronosdb.client import ChronosError, LeaseLost
-from tests.process.mixed_work import POISON
-from tests.process.mixed_world import ORDERED, SHARED, STEADY, TOPIC, World
+from chronosdb.client import ChronosError, ConnectionLost, LeaseLost
+from tests.process.load.work import POISON, counted
+from tests.process.load.world import ORDERED, SHARED, STEADY, TOPIC, World
 from tests.proof.recorded_subscription import (
     RecordedBatch,
     RecordedDelivery,
@@ -41,7 +41,8 @@ async def steady(
     ):
         task_status.started()
         async for batch in events.batches(500):
-            await _settled(world, batch)
+            with counted(world):
+                await _settled(world, batch)
 
 
 async def ordered(world: World, number: int) -> None:
@@ -64,6 +65,26 @@ async def shared(world: World, number: int) -> None:
     await _members(world, f"shared {number}", SHARED, rng, handle)
 
 
+async def unreliable(world: World, group: str) -> None:
+    """Run a succession of members that often ack late, nack a whole batch or vanish with it."""
+    world.counts["unreliable members"] += 1
+    name = f"unreliable {world.counts['unreliable members']}"
+    rng = world.rng(name)
+
+    async def handle(batch: RecordedBatch) -> None:
+        match rng.randrange(8):
+            case 0:
+                raise ConnectionLost("the member vanished")
+            case 1:
+                await trio.sleep(SLOW_S)
+            case 2:
+                await batch.nack(delay=0.1)
+                return
+        await _settled(world, batch)
+
+    await _members(world, name, group, rng, handle)
+
+
 async def _members(world: World, name: str, group: str, rng: Random, handle: Handle) -> None:
     """Repeatedly join, consume for a while, and leave or drop the connection."""
     mode = "shared" if group == SHARED else "ordered"
@@ -76,11 +97,11 @@ async def _members(world: World, name: str, group: str, rng: Random, handle: Han
                     TOPIC,
                     group=group,
                     mode=mode,
-                    credits=round(world.hand * rng.choice(_CREDITS)),
+                    credits=round(world.batch_size * rng.choice(_CREDITS)),
                 ) as events,
             ):
                 with trio.move_on_after(rng.uniform(3, 20)):
-                    await _work(events, world.hand, handle)
+                    await _work(events, world.batch_size, handle)
                 if rng.random() < 0.5:
                     cut()
         except* ChronosError as errors:
@@ -89,8 +110,8 @@ async def _members(world: World, name: str, group: str, rng: Random, handle: Han
         await trio.sleep(rng.uniform(0, _PAUSE_S))
 
 
-async def _work(events: RecordedSubscription, hand: int, handle: Handle) -> None:
-    async for batch in events.batches(hand):
+async def _work(events: RecordedSubscription, batch_size: int, handle: Handle) -> None:
+    async for batch in events.batches(batch_size):
         await handle(batch)
 
 

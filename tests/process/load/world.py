@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import socket
-import time
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager, suppress
@@ -46,7 +45,7 @@ class World:
     #: The groups that have members.
     groups: tuple[str, ...] = GROUPS
     #: A member's maximum batch size.
-    hand: int = 300
+    batch_size: int = 300
     #: The `tls` and `token` arguments of `connect`.
     credentials: dict[str, str] = field(default_factory=dict)
     #: Counts of operations, errors and faults.
@@ -108,7 +107,3 @@ def _abort(stream: ByteStream) -> None:
     """Shut down a socket in both directions without a protocol-level close."""
     with suppress(OSError, anyio.ClosedResourceError):  # Already closed.
         stream.extra(SocketAttribute.raw_socket).shutdown(socket.SHUT_RDWR)
-
-
-def now_ms() -> int:
-    return time.time_ns() // 1_000_000

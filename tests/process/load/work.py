@@ -1,9 +1,10 @@
-"""The mixed load's clients that publish, change and replay events."""
+"""The load's clients that publish, change and replay events."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from itertools import count
 from random import Random
 from typing import Final
@@ -12,7 +13,8 @@ import msgspec
 import trio
 
 from chronosdb.client import ChronosError, Conflict, Event
-from tests.process.mixed_world import PARTITIONS, TOPIC, World, now_ms
+from tests.process.harness import now_ms
+from tests.process.load.world import PARTITIONS, TOPIC, World
 from tests.proof.recorded import Recorded
 
 #: The shared group nacks payloads with this prefix until they are dead-lettered.
@@ -30,6 +32,28 @@ REPLAY_OFFSETS: Final = 5_000
 _ORDERS: Final = ("offset", "published", "fired", "scheduled")
 
 
+async def steps(
+    world: World, step: Callable[[Recorded], Awaitable[None]], name: str, timeout_s: float = 30.0
+) -> None:
+    """Repeat `step` until the load ends, counting client errors instead of raising them."""
+    while not world.finishing.is_set():
+        # Connecting can also fail, given a short timeout and many clients reconnecting.
+        with counted(world):
+            async with world.client(name, timeout_s) as db:
+                while not world.finishing.is_set():
+                    with counted(world):
+                        await step(db)
+
+
+@contextmanager
+def counted(world: World) -> Iterator[None]:
+    """Count a client error instead of raising it."""
+    try:
+        yield
+    except ChronosError as error:
+        world.counts[f"{error.code} errors"] += 1
+
+
 class Publisher:
     """A client that publishes unique events and retries most unacknowledged batches.
 
@@ -38,6 +62,8 @@ class Publisher:
 
     def __init__(self, world: World, name: str, events_per_s: float, batch_max: int) -> None:
         self.name = name
+        #: The number of acknowledged batches.
+        self.acked = 0
         self._world = world
         self._rate = events_per_s
         self._batch_max = batch_max
@@ -62,6 +88,7 @@ class Publisher:
             if rng.random() < 0.7:
                 self._again = batch
             raise
+        self.acked += 1
         self._world.counts["published"] += len(batch)
         self._next_s += len(batch) / self._rate
         await trio.sleep_until(self._next_s)
@@ -216,12 +243,12 @@ class Replayer:
         return pool[-1] if pool else None
 
 
-class Undertaker:
+class DeadLetterClient:
     """A client that redrives or purges dead letters."""
 
     def __init__(self, world: World) -> None:
         self._world = world
-        self._rng = world.rng("undertaker")
+        self._rng = world.rng("dead letters")
 
     async def step(self, db: Recorded) -> None:
         """Redrive or purge all current dead letters."""

@@ -1,0 +1,256 @@
+"""Every fault of the load. Each function injects its fault once, then ends it."""
+
+from __future__ import annotations
+
+import shutil
+import signal
+import subprocess
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from chronosdb.wal import DataDir
+from tests.process.faults_machine import Ext4, FakeClock, Namespace, missing_tracer
+from tests.process.load.members import unreliable
+from tests.process.load.stage import Stage
+from tests.process.load.world import ORDERED, SHARED, TOPIC
+
+#: A loaded node must call fsync within this time, even under strace.
+_TRACED_S_MAX: Final = 30.0
+#: Time allowed for threads to finish their system calls after SIGSTOP.
+_STOPPED_S_MAX: Final = 30.0
+#: Time allowed for a new node to copy its replicas.
+_IN_SYNC_S_MAX: Final = 600.0
+
+
+async def _kill(stage: Stage) -> None:
+    """kill -9 a node."""
+    name = stage.victim()
+    await stage.crash(name)
+    await stage.away()
+    await stage.start(name)
+
+
+async def _kill_all(stage: Stage) -> None:
+    """kill -9 all nodes at once."""
+    await stage.crash(*stage.cluster.nodes)
+    await stage.away()
+    await stage.start(*stage.cluster.nodes)
+
+
+async def _stop(stage: Stage) -> None:
+    """Stop a node with SIGTERM."""
+    name = stage.victim()
+    await stage.stop(name)
+    await stage.away()
+    await stage.start(name)
+
+
+async def _kill_starting(stage: Stage) -> None:
+    """kill -9 a node, and again while it starts."""
+    name = stage.victim()
+    await stage.crash(name)
+    for _ in range(stage.rng.choice((1, 1, 2))):
+        stage.world.recorder.saw("start", {}, name)
+        await stage.process(name).launch()
+        await trio.sleep(stage.rng.uniform(0.3, 1.1) * stage.start_s)
+        await stage.crash(name, how="kill -9 while starting")
+    await stage.start(name)
+
+
+async def _delete_views(stage: Stage) -> None:
+    """Stop or kill a node, and delete its views."""
+    name = stage.victim()
+    await stage.rng.choice((stage.stop, stage.crash))(name)
+    shutil.rmtree(DataDir(str(stage.process(name).data_dir)).views)
+    await stage.start(name)
+
+
+async def _pause(stage: Stage) -> None:
+    """SIGSTOP a node for up to 6 s."""
+    node = stage.cluster[stage.victim()]
+    node.pause()
+    await trio.sleep(stage.rng.choice((0.1, 1, 3, 5, 6)))
+    node.resume()
+
+
+async def _cut_power(stage: Stage) -> None:
+    """Kill the node and discard its unsynced data (root, ext4)."""
+    name, ext4 = stage.victim(), stage.cluster.ext4
+    node = stage.process(name)
+    # Linux can report success for an fdatasync that the shutdown interrupted, although its data
+    # is lost. So resume the node only if no call was in progress.
+    node.send(signal.SIGSTOP)
+    if resumes := stage.rng.random() < 0.5:
+        await _stopped(node.pid)
+    ext4.cut_power()
+    if resumes:
+        node.send(signal.SIGCONT)
+        await trio.sleep(0.05)  # Give the node time to acknowledge writes wrongly.
+    await stage.crash(name, how="power cut")
+    await trio.to_thread.run_sync(ext4.unmount)
+    ext4.mount()
+    await stage.start(name)
+
+
+async def _slow_disk(stage: Stage) -> None:
+    """Delay every fdatasync by up to 400 ms (root, strace)."""
+    delay_us = stage.rng.choice((20_000, 100_000, 400_000))
+    tracer = await _trace(stage.process(stage.victim()).pid, f"fdatasync:delay_enter={delay_us}")
+    await trio.sleep(stage.rng.uniform(0.5, 4))
+    await _detach(tracer)
+
+
+async def _fail_sync(stage: Stage) -> None:
+    """Fail an fdatasync; the node must exit with 1 (root, strace)."""
+    name = stage.victim()
+    node = stage.process(name)
+    tracer = await _trace(node.pid, "fdatasync:error=EIO:when=1", stderr=subprocess.PIPE)
+    await _injected(tracer)
+    # Under strace the node may be too slow to exit within the timeout.
+    await _detach(tracer)
+    if (code := await node.ended()) != 1:
+        stage.problems.append(f"after a failed fsync {name} ended with {code}, not 1")
+    await stage.crash(name, how="failed fsync")
+    await stage.start(name)
+
+
+async def _step_clock(stage: Stage) -> None:
+    """Step the wall clock by up to 5 s, and back (libfaketime)."""
+    rng, clock = stage.rng, stage.cluster.clock
+    for to_ms in (rng.choice((-1, 1)) * rng.choice((50, 700, 5000)), 0):
+        stage.world.recorder.saw("clock", {"step_ms": to_ms - clock.offset_ms})
+        clock.set(to_ms)
+        await trio.sleep(rng.uniform(0.3, 3))
+
+
+async def _drop_packets(stage: Stage) -> None:
+    """Drop the clients' packets in one or both directions (root, ip, nft)."""
+    namespace = stage.cluster.namespace
+    namespace.cut(*stage.rng.choice((("input",), ("output",), ("input", "output"))))
+    await trio.sleep(stage.rng.choice((0.3, 2, 6)))
+    namespace.heal()
+
+
+async def _isolate(stage: Stage, *, into: bool, out: bool) -> None:
+    cables, victim = stage.cluster.cables, stage.victim()
+    assert cables is not None
+    for other in stage.cluster.nodes.keys() - {victim}:
+        if into:
+            cables.cut(other, victim)
+        if out:
+            cables.cut(victim, other)
+    await stage.away()
+    cables.mend()
+
+
+async def _replace(stage: Stage) -> None:
+    """Destroy a node with its data, and add a new one."""
+    cluster = stage.cluster
+    # An earlier replacement may still be copying, and two lost disks may lose events.
+    with trio.fail_after(_IN_SYNC_S_MAX):
+        while not await cluster.level(TOPIC, lagging=True):  # noqa: ASYNC110 - polls the nodes
+            await trio.sleep(0.3)
+    gone, new = stage.victim(), f"n{max(int(name[1:]) for name in cluster.nodes) + 1}"
+    await stage.crash(gone, how="lost with its disk")
+    shutil.rmtree(stage.process(gone).data_dir)
+    await cluster.replace(gone, new)
+    stage.world.recorder.saw("serving", {}, new)
+
+
+async def _bad_consumers(stage: Stage) -> None:
+    """Add members that ack late, nack or vanish."""
+    with trio.move_on_after(stage.rng.uniform(2, 5)):
+        async with trio.open_nursery() as nursery:
+            for group in (ORDERED, SHARED):
+                nursery.start_soon(unreliable, stage.world, group)
+
+
+@dataclass(frozen=True, slots=True)
+class Fault:
+    """A kind of fault, and where it can be injected."""
+
+    strike: Callable[[Stage], Awaitable[None]]
+    #: Its frequency, relative to the other chosen faults.
+    weight: float = 1.0
+    standalone: bool = True
+    cluster: bool = True
+    #: Returns why this host cannot inject it, or None.
+    missing: Callable[[], str | None] = lambda: None
+
+    def fits(self, nodes: int) -> bool:
+        return self.standalone if nodes == 1 else self.cluster
+
+
+def _isolation(about: str, *, into: bool, out: bool) -> Fault:
+    strike = partial(_isolate, into=into, out=out)
+    strike.__doc__ = about
+    return Fault(strike, standalone=False)
+
+
+FAULTS: Final = {
+    "kill": Fault(_kill, 3),
+    "startup": Fault(_kill_starting, 0.5),
+    "stop": Fault(_stop),
+    "views": Fault(_delete_views),
+    "pause": Fault(_pause, 2),
+    "consumers": Fault(_bad_consumers),
+    "slow": Fault(_slow_disk, missing=missing_tracer),
+    "eio": Fault(_fail_sync, missing=missing_tracer),
+    "power": Fault(_cut_power, 2, cluster=False, missing=Ext4.missing),
+    "clock": Fault(_step_clock, cluster=False, missing=FakeClock.missing),
+    "cut": Fault(_drop_packets, cluster=False, missing=Namespace.missing),
+    "cut-off": _isolation("Block a node's peer traffic.", into=True, out=True),
+    "cut-in": _isolation("Block a node's incoming peer traffic.", into=True, out=False),
+    "cut-out": _isolation("Block a node's outgoing peer traffic.", into=False, out=True),
+    "kill-all": Fault(_kill_all, standalone=False),
+    "replace": Fault(_replace, 0.2, standalone=False),
+}
+
+
+async def _stopped(pid: int) -> None:
+    """Wait until all threads of a process are stopped, or raise trio.TooSlowError."""
+    with trio.fail_after(_STOPPED_S_MAX):
+        while not _stands_still(pid):  # noqa: ASYNC110 - polls /proc
+            await trio.sleep(0.001)
+
+
+def _stands_still(pid: int) -> bool:
+    try:
+        stats = [task.read_text() for task in Path(f"/proc/{pid}/task").glob("*/stat")]
+    except OSError:  # a thread has just ended
+        return False
+    return all(stat.rpartition(")")[2].split()[0] == "T" for stat in stats)
+
+
+async def _trace(pid: int, inject: str, stderr: int = subprocess.DEVNULL) -> trio.Process:
+    """Attach strace to a process to inject system call delays or errors."""
+    call = inject.partition(":")[0]
+    return await trio.lowlevel.open_process(
+        [
+            *("strace", "-f", "-qq", "-p", str(pid)),
+            *("-e", f"trace={call}", "-e", f"inject={inject}"),
+        ],
+        stderr=stderr,
+    )
+
+
+async def _injected(tracer: trio.Process) -> None:
+    """Wait until strace reports an injected error, or raise trio.TooSlowError."""
+    assert tracer.stderr is not None
+    told = b""
+    with trio.fail_after(_TRACED_S_MAX):
+        while b"INJECTED" not in told:
+            told += await tracer.stderr.receive_some()
+
+
+async def _detach(tracer: trio.Process) -> None:
+    if tracer.returncode is None:
+        tracer.send_signal(signal.SIGINT)
+    await tracer.wait()
+    if tracer.stderr is not None:
+        await tracer.stderr.aclose()
