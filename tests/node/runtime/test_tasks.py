@@ -13,7 +13,8 @@ def test_delays_double_up_to_the_limit_until_reset():
     assert backoff.next_s() == 1
 
 
-async def test_an_error_lets_running_calls_finish_and_starts_no_more(clock):
+@pytest.mark.usefixtures("clock")
+async def test_an_error_lets_running_calls_finish_and_starts_no_more():
     finished = []
 
     async def run(item):
