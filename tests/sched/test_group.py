@@ -11,6 +11,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
 
 from chronosdb.sched import ATTEMPTS_MAX, Cursor, Failure, Grant, GroupQueue, Retry, RetryPolicy
+from chronosdb.sched.group import EXPIRE_STEP, RELEASE_STEP
 
 if TYPE_CHECKING:
     from chronosdb.sched import Run
@@ -364,3 +365,51 @@ def test_a_backlog_settled_in_the_wrong_order_ends_as_one_low_mark():
         assert group.ack(position, position + 1) == [(position, position + 1)]
         group.commit(position, position + 1)
     assert group.cursor.to_bytes() == Cursor(20_000).to_bytes()
+
+
+@pytest.mark.parametrize("crashed", [False, True])
+def test_many_leases_are_taken_back_in_steps_and_keep_their_order(crashed):
+    group, count = queue(), 3 * RELEASE_STEP
+    for position in range(2 * count):
+        group.take(1 + position % 2, 1, 9999, 0)
+    assert group.crash(1, 0, 0.0) == [] if crashed else group.release(1, 0)
+    assert group.ack(2 * count - 2, 2 * count - 1)
+    for left in (2 * RELEASE_STEP - 1, RELEASE_STEP - 1):
+        assert (group.in_flight(1), group.next_event_ms()) == (left, 0)
+        assert not group.has_work(9999, 0)
+        assert group.take(3, 1, 9999, 0) == []
+        assert group.expire(0, 0.0) == []
+    assert (group.in_flight(1), group.in_flight(2), group.next_event_ms()) == (0, count, 0)
+    again = [Grant(position, position + 1, 2) for position in range(0, 2 * count - 2, 2)]
+    assert group.take(3, count, 9999, 0) == [*again, Grant(2 * count, 2 * count + 1, 1)]
+    assert bool(group.suspects) == crashed
+
+
+def test_a_crash_reports_its_failure_at_once_behind_many_leases():
+    group, last = queue(), 2 * RELEASE_STEP
+    group.suspects.escalate(last, last + 1)
+    group.suspects.escalate(last, last + 1)
+    for _ in range(last + 1):
+        group.take(1, 1, 9999, 0)
+    assert [failure.position for failure in group.crash(1, 0, 0.0)] == [last]
+
+
+def test_many_leases_expire_in_steps():
+    group, count = queue(), 3 * EXPIRE_STEP
+    while group.take(1, 256, count, 0):
+        pass
+    steps = []
+    while group.next_event_ms() == 10:
+        steps.append([failure.position for failure in group.expire(10, 0.0)])
+    assert max(map(len, steps)) <= EXPIRE_STEP
+    assert [position for step in steps for position in step] == list(range(count))
+
+
+def test_many_retries_become_due_in_steps_and_in_order():
+    group, count = queue(), 100_000
+    group.take(1, count, count, 0)
+    group.release(1, 5)
+    assert group.take(2, 10, count, 5) == [Grant(0, 10, 2)]
+    assert group.next_event_ms() == 5
+    assert group.has_work(count, 5)
+    assert group.next_event_ms() == 15

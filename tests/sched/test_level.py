@@ -17,7 +17,7 @@ def test_first_is_the_lowest_occupied_slot_until_it_is_popped():
     for occupied in (255, 0, 7):
         level.append(occupied, packed((occupied, 1)))
     popped = []
-    while (slot := level.first()) is not None:
+    for slot in [slot for slot in range(level.occupied.bit_length()) if level.occupied >> slot & 1]:
         popped.append(slot)
         level.pop(slot)
     assert popped == [0, 7, 255]

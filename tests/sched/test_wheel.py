@@ -145,7 +145,14 @@ def test_following_the_wakeups_delivers_everything_on_its_millisecond(dues):
             fired.append((due_ms, key))
         wakeups += 1
     assert fired == sorted((due, key) for key, due in enumerate(dues))
-    assert wakeups <= 8 * len(set(dues))
+    assert wakeups == len(set(dues))
+
+
+def test_only_a_crowded_slot_cascades_before_it_is_due():
+    for count, wakeup_ms in ((1024, 1_000), (1025, 768)):
+        wheel = Wheel(0)
+        insert(wheel, [(1_000, key) for key in range(count)])
+        assert wheel.next_wakeup_ms() == wakeup_ms
 
 
 @pytest.mark.parametrize("count", [1, 8, 9, 5_000])

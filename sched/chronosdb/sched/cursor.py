@@ -71,6 +71,9 @@ class Cursor:
         assert 0 <= start < stop <= POSITION_MAX
         if stop <= self._low:
             return []
+        if start == self._low and not self._above:
+            self._low = stop
+            return [(start, stop)]
         settled = self._above.add(max(start, self._low), stop)
         lowest = self._above.first()
         if lowest is not None and lowest[0] == self._low:

@@ -14,12 +14,15 @@ state, from *fresh* (not yet delivered) to *settled* (finished for good). The ar
 The caller makes an ack durable, then calls `commit`. An event's attempts are numbered from 1 up to
 ATTEMPTS_MAX. A restart loses leases and unsaved retries. Their events become fresh and are
 delivered again, in firing order.
+
+No call ends more than a few hundred leases. `expire` continues where it stopped, also with the leases
+of a consumer that is gone, and `next_event_ms` asks for that call at once.
 """
 
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Final, NamedTuple
 
 from chronosdb.sched.lease import Lease, LeaseTable, Piece, Stage
 from chronosdb.sched.retry import ATTEMPTS_MAX, DURATION_MAX_MS
@@ -35,9 +38,13 @@ if TYPE_CHECKING:
     from chronosdb.sched.retry import RetryPolicy
     from chronosdb.sched.runs import Run
 
+#: The leases of a departed consumer that one call ends: some milliseconds of work.
+RELEASE_STEP: Final = 128
+#: About the number of events whose leases one call lets expire.
+EXPIRE_STEP: Final = 4096
 
-@dataclass(frozen=True, slots=True)
-class Grant:
+
+class Grant(NamedTuple):
     """A range of events just leased to a consumer, with their delivery attempt number."""
 
     start: int
@@ -54,6 +61,14 @@ class Failure:
     retry: Retry | None
 
 
+class _Departure(NamedTuple):
+    """A consumer that is gone, and whose leases are being ended in position order."""
+
+    crashed: bool
+    #: It holds no lease below this position.
+    start: int = 0
+
+
 class GroupQueue:
     """Tracks the delivery of one partition's events to one consumer group.
 
@@ -66,6 +81,7 @@ class GroupQueue:
         "_acked",
         "_ahead",
         "_cursor",
+        "_departures",
         "_fresh",
         "_leases",
         "_parked",
@@ -102,6 +118,8 @@ class GroupQueue:
         self._acked = RunSet()
         self._parked = RunSet()
         self._leases = LeaseTable()
+        # While there are any, nothing is delivered, so that their events keep their order.
+        self._departures: dict[int, _Departure] = {}
         saved = RetryTable(retries)
         saved.drop(0, cursor.low)
         self._retries = RetryQueue(saved)
@@ -146,7 +164,8 @@ class GroupQueue:
 
         While this is true, only retries are delivered.
         """
-        return len(self._retries) + len(self._parked) >= self.policy.max_waiting
+        retrying = len(self._retries) if self._retries else 0
+        return retrying + len(self._parked) >= self.policy.max_waiting
 
     @property
     def is_paused(self) -> bool:
@@ -175,19 +194,25 @@ class GroupQueue:
         numbered below `end` are considered. With `buffered`, the events do not count as started
         until the consumer reports it.
         """
+        if self._departures:
+            return []
         stage = Stage.BUFFERED if buffered else Stage.STARTED
         deadline_ms = now_ms + self.policy.ack_timeout_ms
         fresh_end = 0 if self.is_full else end
-        retries = self._retries.take(limit, end, now_ms)
-        pieces = _coalesced(
-            (position, Lease(member, retry.attempt, deadline_ms, retry.failures, stage))
-            for position, retry in retries
-        )
-        first = Lease(member, 1, deadline_ms, 0, stage)
-        pieces += [(*run, first) for run in self._take_fresh(limit - len(retries), fresh_end)]
-        for piece in pieces:
-            self._leases.grant(*piece)
-        return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
+        grants = []
+        if self._retries:
+            retries = self._retries.take(limit, end, now_ms)
+            limit -= len(retries)
+            for start, stop, lease in _coalesced(
+                (position, Lease(member, retry.attempt, deadline_ms, retry.failures, stage))
+                for position, retry in retries
+            ):
+                self._leases.grant(start, stop, lease)
+                grants.append(Grant(start, stop, lease.attempt))
+        for start, stop in self._take_fresh(limit, fresh_end):
+            self._leases.grant(start, stop, Lease(member, 1, deadline_ms, 0, stage))
+            grants.append(Grant(start, stop, 1))
+        return grants
 
     def undo_take(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
         """Cancel the leases that `take` just granted for events that were then not sent.
@@ -268,8 +293,10 @@ class GroupQueue:
         treated as a crash. A consumer that no longer has the partition could not extend its leases,
         so its events are queued for redelivery without counting a failure.
         """
+        if self._departures:
+            return self._depart(next(iter(self._departures)), now_ms, unit)[1]
         failures: list[Failure] = []
-        for piece in self._leases.expired(now_ms):
+        for piece in self._leases.expired(now_ms, EXPIRE_STEP):
             if self.present is not None and piece[2].member not in self.present:
                 self._take_back(piece, now_ms)
             elif piece[2].stage is Stage.STARTED:
@@ -281,8 +308,12 @@ class GroupQueue:
 
     def crash(self, member: int, now_ms: int, unit: float) -> list[Failure]:
         """End the leases of a consumer that vanished. Only an event that ran alone has failed."""
-        pieces = self._leases.release(member)
-        return [failure for piece in pieces for failure in self._crashed(piece, now_ms, unit)]
+        failures: list[Failure] = []
+        for run in self.suspects.isolated():  # First, so that this call returns all failures.
+            for start, stop, lease in self._leases.overlaps(*run):
+                failures += self.abort(start, stop, member, lease.attempt, now_ms=now_ms, unit=unit)
+        self._departures.setdefault(member, _Departure(crashed=True))
+        return failures + self._depart(member, now_ms, unit)[1]
 
     def abort(
         self, start: int, stop: int, member: int, attempt: int, *, now_ms: int, unit: float
@@ -323,12 +354,10 @@ class GroupQueue:
         """End the leases of a consumer that left, and queue its events for immediate redelivery.
 
         The attempt number grows unless an event was only buffered. This is not a failure,
-        and does not count towards `max_attempts`.
+        and does not count towards `max_attempts`. Returns the ranges that this call has queued.
         """
-        released = self._leases.release(member)
-        for piece in released:
-            self._returned(piece, now_ms, started=piece[2].stage is not Stage.BUFFERED)
-        return [(start, stop) for start, stop, _ in released]
+        self._departures.setdefault(member, _Departure(crashed=False))
+        return [(start, stop) for start, stop, _ in self._depart(member, now_ms, 0.0)[0]]
 
     def extend(
         self,
@@ -357,25 +386,33 @@ class GroupQueue:
         Retries already found to be due are ignored. Otherwise the caller would keep waking up while
         its consumers are too busy to accept them.
         """
-        times = (self._leases.next_deadline_ms(), self._retries.next_due_ms())
-        return min((time_ms for time_ms in times if time_ms is not None), default=None)
+        if self._departures:
+            return 0
+        lease_ms, retry_ms = self._leases.next_deadline_ms(), self._retries.next_due_ms()
+        if lease_ms is None or retry_ms is None:
+            return retry_ms if lease_ms is None else lease_ms
+        return min(lease_ms, retry_ms)
 
     def has_work(self, end: int, now_ms: int) -> bool:
         """Tell whether a due retry or a new event is ready to be delivered."""
-        if self._retries.has_due(end, now_ms):
-            return True
-        return self._has_fresh(end) and not self.is_full
+        if self._retries and self._retries.has_due(end, now_ms):
+            return not self._departures
+        return self._has_fresh(end) and not self.is_full and not self._departures
 
     def lag(self, end: int) -> int:
         """Count how many of the partition's first `end` fired events the group has not finished."""
         return self._cursor.lag(end)
 
     def _has_fresh(self, end: int) -> bool:
-        return self._ahead.next_gap(self._fresh, end) is not None
+        return self._fresh < end and self._ahead.next_gap(self._fresh, end) is not None
 
     def _take_fresh(self, limit: int, end: int) -> list[Run]:
         taken = []
-        while limit > 0 and (gap := self._ahead.next_gap(self._fresh, end)) is not None:
+        while (
+            limit > 0
+            and self._fresh < end
+            and (gap := self._ahead.next_gap(self._fresh, end)) is not None
+        ):
             start, stop = gap[0], min(gap[1], gap[0] + limit)
             limit -= stop - start
             taken.append((start, stop))
@@ -403,6 +440,22 @@ class GroupQueue:
         """Exclude the events numbered `[start, stop)` from those awaiting a first delivery."""
         if stop > self._fresh:
             self._ahead.add(max(start, self._fresh), stop)
+
+    def _depart(self, member: int, now_ms: int, unit: float) -> tuple[list[Piece], list[Failure]]:
+        """End the next leases of a consumer that is gone; return them and the failed deliveries."""
+        crashed, start = self._departures[member]
+        ended = self._leases.release(member, start, RELEASE_STEP)
+        if self._leases.in_flight(member):
+            self._departures[member] = _Departure(crashed, ended[-1][1])
+        else:
+            del self._departures[member]
+        failures: list[Failure] = []
+        for piece in ended:
+            if crashed:
+                failures += self._crashed(piece, now_ms, unit)
+            else:
+                self._returned(piece, now_ms, started=piece[2].stage is not Stage.BUFFERED)
+        return ended, failures
 
     def _crashed(self, piece: Piece, now_ms: int, unit: float) -> list[Failure]:
         """Requeue the events of a crashed consumer's lease, by the rules in `suspects`."""

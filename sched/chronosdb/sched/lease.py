@@ -9,16 +9,19 @@ The expired leases are looked up once, when the deadline passes.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, replace
+import sys
 from enum import IntEnum
 from operator import itemgetter
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from chronosdb.sched.heap import LazyHeap
 from chronosdb.sched.runs import RunMap
 
 if TYPE_CHECKING:
     from chronosdb.sched.runs import Run
+
+#: Ending a lease takes about as long as failing this many of its events.
+_LEASE_COST: Final = 16
 
 
 class Stage(IntEnum):
@@ -32,8 +35,7 @@ class Stage(IntEnum):
     STARTED = 2
 
 
-@dataclass(frozen=True, slots=True)
-class Lease:
+class Lease(NamedTuple):
     """One delivery attempt, which a group member must ack before `deadline_ms`."""
 
     member: int
@@ -50,13 +52,14 @@ Piece: TypeAlias = tuple[int, int, Lease]
 class _Deadline:
     """The leased events that share one ack deadline."""
 
-    __slots__ = ("positions", "runs")
+    __slots__ = ("expired", "positions", "runs")
 
     def __init__(self) -> None:
         # Invariant: how many positions are leased until this deadline; at 0 it is dropped.
         self.positions = 0
-        # Invariant: covers all those positions, and possibly others.
+        # Invariant: `runs[expired:]` covers all those positions, and possibly others.
         self.runs: list[Run] = []
+        self.expired = 0
 
 
 class LeaseTable:
@@ -83,7 +86,7 @@ class LeaseTable:
         None of these events may be leased already.
         """
         self._leases.put(start, stop, lease)
-        self._in_flight[lease.member] = self.in_flight(lease.member) + stop - start
+        self._in_flight[lease.member] = self._in_flight.get(lease.member, 0) + stop - start
         deadline = self._deadlines.get(lease.deadline_ms)
         if deadline is None:
             deadline = self._deadlines[lease.deadline_ms] = _Deadline()
@@ -108,26 +111,31 @@ class LeaseTable:
             self._end(piece)
         return held
 
-    def release(self, member: int) -> list[Piece]:
-        """End and return all leases of a member. Scans the whole table."""
+    def release(self, member: int, start: int = 0, limit: int = sys.maxsize) -> list[Piece]:
+        """End and return a member's first `limit` leases from the event numbered `start` on."""
         if not self.in_flight(member):
             return []
-        ended = [piece for piece in self._leases if piece[2].member == member]
+        ended = self._leases.extract(start, limit, lambda lease: lease.member == member)
         for piece in ended:
-            self._end(piece)
+            self._uncount(*piece)
         return ended
 
-    def expired(self, now_ms: int) -> list[Piece]:
-        """End every lease whose deadline is at or before `now_ms`."""
+    def expired(self, now_ms: int, limit: int = sys.maxsize) -> list[Piece]:
+        """End the leases whose deadline is at or before `now_ms`, up to about `limit` events."""
         ended: list[Piece] = []
         while (deadline_ms := self._earliest.min()) is not None and deadline_ms <= now_ms:
-            for run in self._deadlines[deadline_ms].runs:
-                for piece in self._leases.overlaps(*run):
-                    if piece[2].deadline_ms == deadline_ms:
-                        self._end(piece)
-                        ended.append(piece)
-            assert deadline_ms not in self._deadlines
-        return sorted(ended, key=itemgetter(0))
+            if limit <= 0:
+                break
+            limit -= 1
+            deadline = self._deadlines[deadline_ms]
+            run = deadline.runs[deadline.expired]
+            deadline.expired += 1
+            for piece in self._leases.overlaps(*run):
+                if piece[2].deadline_ms == deadline_ms:
+                    self._end(piece)
+                    ended.append(piece)
+                    limit -= _LEASE_COST + piece[1] - piece[0]
+        return sorted(ended, key=itemgetter(0)) if ended else ended
 
     def extend(
         self,
@@ -169,7 +177,7 @@ class LeaseTable:
         """
         for piece in [piece for piece in self._leases if piece[2].deadline_ms > latest_ms]:
             lease = piece[2]
-            earlier = replace(lease, deadline_ms=lease.deadline_ms - by_ms)
+            earlier = lease._replace(deadline_ms=lease.deadline_ms - by_ms)
             self.grant(*self._end(piece), earlier)
 
     def holder(self, position: int) -> Lease | None:
@@ -197,7 +205,7 @@ class LeaseTable:
 
     def _advance(self, piece: Piece, deadline_ms: int, stage: Stage) -> None:
         lease = piece[2]
-        advanced = replace(lease, deadline_ms=max(lease.deadline_ms, deadline_ms), stage=stage)
+        advanced = lease._replace(deadline_ms=max(lease.deadline_ms, deadline_ms), stage=stage)
         if advanced != lease:
             self.grant(*self._end(piece), advanced)
 

@@ -44,7 +44,7 @@ def slot_bits(slots: int) -> int:
 class Level:
     """One level of the timing wheel: a ring of slots, each `1 << shift` milliseconds wide."""
 
-    __slots__ = ("_occupied", "_rings", "_slots", "_tail_bytes_max", "_tails", "shift")
+    __slots__ = ("_rings", "_slots", "_tail_bytes_max", "_tails", "occupied", "shift")
 
     def __init__(self, shift: int, tail_max: int, slots: int = SLOTS) -> None:
         assert shift % slot_bits(slots) == 0
@@ -57,10 +57,10 @@ class Level:
         self._tails: dict[int, bytearray] = {}
         self._rings: dict[int, Level] = {}
         # Invariant: bit s is set exactly when slot s has a tail or a ring; none of them is empty.
-        self._occupied = 0
+        self.occupied = 0
 
     def __bool__(self) -> bool:
-        return self._occupied != 0
+        return self.occupied != 0
 
     def __len__(self) -> int:
         tails = sum(map(len, self._tails.values())) // TIMER_BYTES
@@ -82,23 +82,24 @@ class Level:
         tail = self._tails.get(slot)
         if tail is None:
             tail = self._tails[slot] = bytearray(timers)
-            self._occupied |= 1 << slot
+            self.occupied |= 1 << slot
         else:
             tail += timers
         if len(tail) > self._tail_bytes_max and self.shift:
             self._empty_tail(slot)
 
-    def first(self) -> int | None:
-        """Return the lowest occupied slot, if any."""
-        lowest_bit = self._occupied & -self._occupied
-        return lowest_bit.bit_length() - 1 if lowest_bit else None
+    def earliest_ms(self, slot: int, limit: int) -> int | None:
+        """Return the earliest due time in an occupied slot, or None if it has over `limit` timers."""
+        if slot in self._rings or len(tail := self._tails[slot]) > limit * TIMER_BYTES:
+            return None
+        return min(memoryview(tail).cast("q")[::2])
 
     def pop(self, slot: int) -> tuple[bytearray, Level | None]:
         """Empty one slot of this timing wheel level, and return the slot's contents.
 
         The contents are a buffer of timers, and the finer level nested in the slot (or None).
         """
-        self._occupied &= ~(1 << slot)
+        self.occupied &= ~(1 << slot)
         return self._tails.pop(slot, bytearray()), self._rings.pop(slot, None)
 
     def count_into(self, counts: list[int], edges_ms: Sequence[int], start_ms: int) -> None:
@@ -188,7 +189,7 @@ class Level:
                 ring.drop_from(due_ms, first_ms)
             if ring:
                 self._rings[slot] = ring
-                self._occupied |= 1 << slot
+                self.occupied |= 1 << slot
         return before - len(self)
 
     @property

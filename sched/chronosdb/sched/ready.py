@@ -2,11 +2,13 @@
 
 Timers are kept in a few sorted arrays, called *runs*. A run is merged into the previous run once it
 reaches half that run's length, so adding a timer costs O(log n) amortised. A million timers that
-are due together are sorted only once, even if they are taken out in small batches.
+are due together are sorted only once, even if they are taken out in small batches. A handful of
+timers is kept in a list instead, because each numpy call costs as much as several timers.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -15,6 +17,8 @@ from numpy.typing import NDArray
 Timers: TypeAlias = tuple[NDArray[np.int64], NDArray[np.int64]]
 
 EMPTY: Final = np.empty(0, dtype=np.int64)
+#: The most timers that are kept in a list.
+_FEW: Final = 32
 
 
 def in_order(due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> Timers:
@@ -23,6 +27,11 @@ def in_order(due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> Timers:
         return due_ms, keys
     order = np.lexsort((keys, due_ms))
     return due_ms[order], keys[order]
+
+
+def _columns(timers: list[tuple[int, int]]) -> Timers:
+    due_ms, keys = zip(*timers, strict=True)
+    return np.array(due_ms, np.int64), np.array(keys, np.int64)
 
 
 class _SortedRun:
@@ -57,25 +66,42 @@ class _SortedRun:
 class ReadyQueue:
     """A priority queue of packed timers that is filled and emptied in batches."""
 
-    __slots__ = ("_runs",)
+    __slots__ = ("_few", "_runs")
 
     def __init__(self) -> None:
         # Invariant: none is empty, and each was more than twice as long as the next when that
         # one was pushed; runs only shrink after that, so there are at most log2 of the longest.
         self._runs: list[_SortedRun] = []
+        # Invariant: sorted, and empty while there are runs.
+        self._few: list[tuple[int, int]] = []
 
     def __len__(self) -> int:
-        return sum(map(len, self._runs))
+        return sum(map(len, self._runs)) if self._runs else len(self._few)
+
+    @property
+    def is_small(self) -> bool:
+        """Whether `push_few` is cheaper than `push`."""
+        return not self._runs
 
     @property
     def nbytes(self) -> int:
         """The bytes of memory in use, including timers already popped but not yet freed."""
-        return sum(run.due_ms.nbytes + run.keys.nbytes for run in self._runs)
+        return 16 * len(self._few) + sum(run.due_ms.nbytes + run.keys.nbytes for run in self._runs)
+
+    def push_few(self, timers: list[tuple[int, int]]) -> None:
+        """Add `(due_ms, key)` pairs in any order."""
+        self._few += timers
+        if self._runs or len(self._few) > _FEW:
+            self._spill()
+        else:
+            self._few.sort()
 
     def push(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         """Add timers in any order."""
         if not len(due_ms):
             return
+        if self._few:
+            self._spill()
         run = _SortedRun(*in_order(due_ms, keys))
         while self._runs and len(run) * 2 >= len(self._runs[-1]):
             run = self._runs.pop().merged(run)
@@ -83,12 +109,19 @@ class ReadyQueue:
 
     def next_due_ms(self) -> int | None:
         """Return the earliest due time, if any."""
+        if not self._runs:
+            return self._few[0][0] if self._few else None
         return min((int(run.due_ms[run.taken]) for run in self._runs), default=None)
 
     def pop(self, now_ms: int, limit: int) -> Timers:
         """Take the first `limit` timers with `due_ms <= now_ms`, in order."""
         if not self._runs:
-            return EMPTY, EMPTY
+            count = min(limit, bisect_left(self._few, (now_ms + 1,)))
+            if not count:
+                return EMPTY, EMPTY
+            taken = _columns(self._few[:count])
+            del self._few[:count]
+            return taken
         counts = [min(run.count_due(now_ms), limit) for run in self._runs]
         if not any(counts):
             return EMPTY, EMPTY
@@ -99,6 +132,10 @@ class ReadyQueue:
             due_ms, keys, counts = self._first_of_all(counts, limit)
         self._drop(counts)
         return due_ms, keys
+
+    def _spill(self) -> None:
+        few, self._few = self._few, []
+        self.push(*_columns(few))
 
     def _first_of_all(
         self, counts: list[int], limit: int

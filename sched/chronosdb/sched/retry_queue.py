@@ -29,6 +29,9 @@ class RetryQueue:
     def __len__(self) -> int:
         return len(self._waiting) + len(self._due)
 
+    def __bool__(self) -> bool:
+        return bool(self._waiting.nbytes or self._due.nbytes)
+
     def __contains__(self, position: int) -> bool:
         return position in self._waiting or position in self._due
 

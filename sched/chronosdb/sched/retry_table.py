@@ -25,6 +25,8 @@ RetryRows: TypeAlias = NDArray[np.void]
 
 _ROW: Final = struct.Struct("<qHqH")
 _PAGE_ROWS: Final = 512
+#: The pages that one call of `pop_due` searches: some milliseconds of work.
+_DUE_PAGES: Final = 128
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +42,7 @@ class Retry:
 class RetryTable(Mapping[int, Retry]):
     """A sorted map from an event's sequence number to its retry, also searchable by due time."""
 
-    __slots__ = ("_earliest", "_firsts", "_nbytes", "_pages")
+    __slots__ = ("_earliest", "_firsts", "_pages", "nbytes")
 
     def __init__(self, retries: Mapping[int, Retry] | None = None) -> None:
         """Start empty, or as a copy of `retries`."""
@@ -49,7 +51,7 @@ class RetryTable(Mapping[int, Retry]):
         #: The lowest position and the earliest due time of each page.
         self._firsts = array("q")
         self._earliest = array("q")
-        self._nbytes = 0
+        self.nbytes = 0
         if isinstance(retries, RetryTable):
             self._share_pages(retries)
         elif retries:
@@ -57,7 +59,7 @@ class RetryTable(Mapping[int, Retry]):
                 self.put(position, position + 1, retry)
 
     def __len__(self) -> int:
-        return self._nbytes // _ROW.size
+        return self.nbytes // _ROW.size
 
     def __iter__(self) -> Iterator[int]:
         return (row[0] for page in self._pages for row in _ROW.iter_unpack(page))
@@ -87,8 +89,9 @@ class RetryTable(Mapping[int, Retry]):
         """Store the same retry for every event numbered in `[start, stop)`."""
         fields = retry.attempt, retry.due_ms, retry.failures
         if stop - start > 1 or not self._insert_in_page(start, *fields):
-            packed = b"".join(_ROW.pack(position, *fields) for position in range(start, stop))
-            self._replace_range(start, stop, packed)
+            rows = np.frombuffer(bytearray(_ROW.pack(0, *fields)) * (stop - start), RETRY_ROW)
+            rows["position"] = np.arange(start, stop)
+            self._replace_range(start, stop, rows.tobytes())
 
     def update(self, rows: RetryRows) -> None:
         """Add or replace many retries. If a delivery position is given twice, the last one wins."""
@@ -124,11 +127,11 @@ class RetryTable(Mapping[int, Retry]):
         return taken
 
     def pop_due(self, now_ms: int) -> RetryRows:
-        """Remove and return the retries that are due at `now_ms`."""
+        """Remove and return the retries that are due at `now_ms`; of very many, only the first."""
         due = []
         # Last page first: replacing a page renumbers only those after it.
         indices = np.flatnonzero(np.frombuffer(self._earliest, np.int64) <= now_ms)
-        for index in reversed(indices.tolist()):
+        for index in reversed(indices[:_DUE_PAGES].tolist()):
             rows = _rows(self._pages[index])
             is_due = rows["due_ms"] <= now_ms
             due.append(rows.compress(is_due).tobytes())
@@ -136,7 +139,7 @@ class RetryTable(Mapping[int, Retry]):
         return _rows(b"".join(reversed(due)))
 
     def _share_pages(self, other: RetryTable) -> None:
-        self._pages, self._nbytes = other._pages[:], other._nbytes
+        self._pages, self.nbytes = other._pages[:], other.nbytes
         self._firsts, self._earliest = other._firsts[:], other._earliest[:]
 
     def _page_of(self, position: int) -> int:
@@ -163,7 +166,7 @@ class RetryTable(Mapping[int, Retry]):
             return False
         self._pages[index] = page[:at] + _ROW.pack(position, attempt, due_ms, failures) + page[at:]
         self._earliest[index] = min(self._earliest[index], due_ms)
-        self._nbytes += _ROW.size
+        self.nbytes += _ROW.size
         return True
 
     def _replace_range(self, start: int, stop: int, packed: bytes) -> None:
@@ -186,7 +189,7 @@ class RetryTable(Mapping[int, Retry]):
         count = len(packed) // _ROW.size
         size = (count // (count // _PAGE_ROWS + 1) + 1) * _ROW.size
         pages = [packed[at : at + size] for at in range(0, len(packed), size)]
-        self._nbytes += len(packed) - sum(map(len, self._pages[start:stop]))
+        self.nbytes += len(packed) - sum(map(len, self._pages[start:stop]))
         self._pages[start:stop] = pages
         self._firsts[start:stop] = array("q", [_ROW.unpack_from(page)[0] for page in pages])
         self._earliest[start:stop] = array("q", [_rows(page)["due_ms"].min() for page in pages])

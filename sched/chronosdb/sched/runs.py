@@ -8,12 +8,13 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
+from itertools import islice, pairwise
 from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
 
 import numpy as np
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
+    from collections.abc import Callable, Iterable, Iterator
 
     from numpy.typing import NDArray
 
@@ -50,6 +51,14 @@ class _Runs:
         first = bisect_right(self._stops, start)
         last = bisect_left(self._starts, stop, first) if start < stop else first
         return first, last
+
+    def _pop_exact(self, start: int, stop: int) -> int | None:
+        """Remove `[start, stop)` if it is exactly one stored range, and return its former index."""
+        i = bisect_left(self._starts, start)
+        if i == len(self._starts) or self._starts[i] != start or self._stops[i] != stop:
+            return None
+        del self._starts[i], self._stops[i]
+        return i
 
     def _clipped(self, first: int, last: int, start: int, stop: int) -> list[Run]:
         """Return the stored ranges at indices `first` … `last` - 1, clipped to `[start, stop)`."""
@@ -155,6 +164,11 @@ class RunSet(_Runs):
 
     def remove(self, start: int, stop: int) -> list[Run]:
         """Remove the integers in `[start, stop)`; return the subranges that were in the set."""
+        if not self._len:
+            return []
+        if self._pop_exact(start, stop) is not None:
+            self._len -= stop - start
+            return [(start, stop)]
         first, last = self._overlapping(start, stop)
         removed = self._clipped(first, last, start, stop)
         if removed:
@@ -229,6 +243,8 @@ class RunMap(_Runs, Generic[V]):
 
     def cut(self, start: int, stop: int) -> list[tuple[int, int, V]]:
         """Remove and return the parts of stored ranges in `[start, stop)`, with their values."""
+        if (i := self._pop_exact(start, stop)) is not None:
+            return [(start, stop, self._values.pop(i))]
         first, last = self._overlapping(start, stop)
         removed = self._valued(first, last, start, stop)
         if removed:
@@ -237,6 +253,23 @@ class RunMap(_Runs, Generic[V]):
             if keep_right:
                 kept.append(self._values[last - 1])
             self._values[first:last] = kept
+        return removed
+
+    def extract(
+        self, start: int, limit: int, wanted: Callable[[V], bool]
+    ) -> list[tuple[int, int, V]]:
+        """Remove and return the first `limit` ranges that end after `start` and have a wanted value."""
+        starts, stops, values = self._starts, self._stops, self._values
+        later = range(bisect_right(stops, start), len(values))
+        found = list(islice((i for i in later if wanted(values[i])), limit))
+        removed = [(starts[i], stops[i], values[i]) for i in found]
+        if found:
+            # One assignment, because each moves all later ranges.
+            kept = [i for left, right in pairwise(found) for i in range(left + 1, right)]
+            span = slice(found[0], found[-1] + 1)
+            starts[span] = array("q", [starts[i] for i in kept])
+            stops[span] = array("q", [stops[i] for i in kept])
+            values[span] = [values[i] for i in kept]
         return removed
 
     def _valued(self, first: int, last: int, start: int, stop: int) -> list[tuple[int, int, V]]:

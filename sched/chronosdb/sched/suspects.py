@@ -37,6 +37,10 @@ class Suspects:
     def __bool__(self) -> bool:
         return bool(self._suspected)
 
+    def isolated(self) -> list[tuple[int, int]]:
+        """Return the ranges of the isolated events."""
+        return list(self._isolated)
+
     def level(self, position: int) -> Suspicion:
         """Return the suspicion level of the event numbered `position`."""
         if position not in self._suspected:

@@ -41,7 +41,7 @@ from chronosdb.sched.level import SLOTS, TIMER_BYTES, Level, slot_bits, unpacked
 from chronosdb.sched.ready import ReadyQueue
 
 if TYPE_CHECKING:
-    from collections.abc import Sequence
+    from collections.abc import Iterable, Sequence
 
     from numpy.typing import NDArray
 
@@ -54,6 +54,8 @@ TAIL_MAX: Final = 1 << 14
 _TIMER: Final = struct.Struct("=qq")
 # Up to here a loop in Python is faster than numpy's fixed cost per call.
 _FEW: Final = 32
+# A slot with more timers cascades when it begins, so that the work does not delay them.
+_CASCADE_AHEAD: Final = 1024
 _DISTANT_MS: Final = 1 << 16
 # The smallest batch that is worth buffering, and the size at which the buffer is placed.
 _BUFFER_MIN: Final = 8
@@ -76,6 +78,7 @@ class Wheel:
         "_ready",
         "_slots",
         "_time_ms",
+        "_wakeup_ms",
     )
 
     def __init__(self, now_ms: int, *, slots: int = SLOTS, tail_max: int = TAIL_MAX) -> None:
@@ -92,6 +95,8 @@ class Wheel:
         self._floors = np.array([1 << shift for shift in shifts[1:]], dtype=np.int64)
         # Invariant: the number of timers at all levels together.
         self._held = 0
+        # When the timers at the levels next need `expire`; 0 if that must be worked out again.
+        self._wakeup_ms = 0
         self._ready = ReadyQueue()
         # The due times and keys of timers that are not placed yet.
         self._buffer = array("q"), array("q")
@@ -126,7 +131,7 @@ class Wheel:
         elif len(due_ms) > _FEW:
             self._insert_many(due_ms, keys)
         else:
-            self._insert_few(due_ms, keys)
+            self._insert_few(zip(due_ms.tolist(), keys.tolist(), strict=True))
 
     def expire(self, now_ms: int, limit: int) -> Timers:
         """Take the first `limit` timers with `due_ms <= now_ms`.
@@ -145,16 +150,18 @@ class Wheel:
     def next_wakeup_ms(self) -> int | None:
         """Return when to call `expire` next, or None if the wheel is empty.
 
-        The result is never after the next due time. It is earlier when timers must first cascade to
-        a finer level, which happens at most once per level between two due times.
+        The result is the next due time. It is earlier only if that timer shares its slot with over
+        a thousand others, which then cascade to a finer level before they are due.
         """
-        slot = self._first_slot()
         ready_ms = self._ready.next_due_ms()
         if ready_ms is None:
             ready_ms = self._buffer_ms
-        if slot is None:
+        if not self._held:
             return ready_ms
-        return slot[2] if ready_ms is None else min(slot[2], ready_ms)
+        if not self._wakeup_ms:
+            level, slot, start_ms = self._first_slot()
+            self._wakeup_ms = level.earliest_ms(slot, _CASCADE_AHEAD) or start_ms
+        return self._wakeup_ms if ready_ms is None else min(self._wakeup_ms, ready_ms)
 
     def cut(self, keep: int) -> int:
         """Evict the timers that are furthest in the future, until about `keep` remain.
@@ -174,6 +181,7 @@ class Wheel:
         edge_ms = first_ms + 1 if later_ms is None else max(first_ms + 1, later_ms)
         for level in self._levels:
             self._held -= level.drop_from(edge_ms, self._ring_start_ms(level))
+        self._wakeup_ms = 0
         return edge_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
@@ -206,17 +214,18 @@ class Wheel:
             self._buffer, self._buffer_ms = (array("q"), array("q")), None
             self._place(np.frombuffer(due_ms, np.int64), np.frombuffer(keys, np.int64))
 
-    def _insert_few(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
+    def _insert_few(self, timers: Iterable[tuple[int, int]]) -> None:
         late = []
-        for due, key in zip(due_ms.tolist(), keys.tolist(), strict=True):
+        for due, key in timers:
             if due <= self._time_ms:
                 late.append((due, key))
                 continue
             level = self._levels[((due ^ self._time_ms).bit_length() - 1) // self._bits]
             level.append((due >> level.shift) % self._slots, _TIMER.pack(due, key))
             self._held += 1
+            self._wakeup_ms = min(self._wakeup_ms, due)
         if late:
-            self._ready.push(*np.array(late, dtype=np.int64).T)
+            self._ready.push_few(late)
 
     def _insert_many(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         late = due_ms <= self._time_ms
@@ -229,6 +238,7 @@ class Wheel:
     def _place(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         """Put each timer that is not due yet into the wheel level that covers its due time."""
         self._held += len(due_ms)
+        self._wakeup_ms = 0
         number = np.searchsorted(self._floors, due_ms ^ self._time_ms, side="right")
         for level, count in zip(self._levels, np.bincount(number).tolist(), strict=False):
             if count == len(due_ms):
@@ -244,7 +254,7 @@ class Wheel:
         """
         taken: list[bytearray] = []
         while wanted > 0:
-            first = self._first_slot()
+            first = self._first_slot() if self._held else None
             if first is None or first[2] > now_ms:
                 self._time_ms = max(self._time_ms, now_ms)
                 break
@@ -253,7 +263,14 @@ class Wheel:
             end_ms = start_ms + (1 << level.shift) - 1
             tail, ring = level.pop(slot)
             self._held -= len(tail) // TIMER_BYTES
-            if end_ms <= now_ms and ring is None:
+            self._wakeup_ms = 0
+            if ring is None and len(tail) <= _FEW * TIMER_BYTES and self._ready.is_small:
+                # The finer levels are empty, so the time can move to any point in the slot.
+                self._time_ms = min(end_ms, now_ms)
+                before = self._held
+                self._insert_few(_TIMER.iter_unpack(tail))
+                wanted -= len(tail) // TIMER_BYTES - (self._held - before)
+            elif end_ms <= now_ms and ring is None:
                 self._time_ms = end_ms
                 taken.append(tail)
                 wanted -= len(tail) // TIMER_BYTES
@@ -291,13 +308,13 @@ class Wheel:
             rank -= len(level)
         return None
 
-    def _first_slot(self) -> tuple[Level, int, int] | None:
-        """Return the level, number and start time of the earliest occupied slot."""
+    def _first_slot(self) -> tuple[Level, int, int]:
+        """Return the level, number and start time of the earliest occupied slot. One must exist."""
         for level in self._levels:
-            slot = level.first()
-            if slot is not None:
+            if occupied := level.occupied:
+                slot = (occupied & -occupied).bit_length() - 1
                 return level, slot, self._ring_start_ms(level) + (slot << level.shift)
-        return None
+        raise AssertionError("the levels hold no timer")
 
     def _ring_start_ms(self, level: Level) -> int:
         """Return the time at which the current rotation of one level of the timing wheel began."""
