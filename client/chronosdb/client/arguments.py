@@ -18,6 +18,7 @@ from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time, epoch_ms
 from chronosdb.wire.limits import (
     MAX_CREDITS,
+    MAX_DELAY_MS,
     MAX_NAME_CHARS,
     MAX_PARTITIONS_PER_TOPIC,
     MAX_REPLICATION,
@@ -267,3 +268,15 @@ def _is_number(value: object) -> TypeGuard[float]:
 def _shown(value: object) -> str:
     text = repr(value)
     return text if len(text) <= 60 else f"{text[:60]}…"
+
+
+def schedule_runs(expires_after: Duration | None, overlap: str) -> tuple[int | None, bool]:
+    """Return a schedule's `expires_after_ms` and `skip_overlap`, or raise InvalidArgument."""
+    if overlap not in ("allow", "skip"):
+        raise InvalidArgument(f"overlap must be 'allow' or 'skip', not {str(overlap)[:64]!r}")
+    after_ms = (
+        None if expires_after is None else span_ms("expires_after", expires_after, MAX_DELAY_MS)
+    )
+    if after_ms == 0:
+        raise InvalidArgument("expires_after must be at least 1 ms, or no event would be delivered")
+    return after_ms, overlap == "skip"

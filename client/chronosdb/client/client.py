@@ -640,7 +640,7 @@ class Client:
     @property
     def schedules(self) -> Schedules:
         """The API for managing recurring schedules."""
-        return Schedules(self._cluster, self._seams.now_ms)
+        return Schedules(self._cluster, self._seams.now_ms, self._ids.token)
 
     @property
     def auth(self) -> AuthAdmin:

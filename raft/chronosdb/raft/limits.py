@@ -31,6 +31,7 @@ SCHEDULES_MAX = 200_000
 SCHEDULES_MAX_V1 = 10_000
 #: An event id (schedule name, generation and time) must fit 128 bytes.
 SCHEDULE_NAME_CHARS_MAX = 80
+SCHEDULE_EVENT_ID_CHARS_MAX = 128
 #: A 16 KiB payload plus the rest of the definition.
 SCHEDULE_BYTES_MAX = 24 * 1024
 #: All schedules are held in memory and in every snapshot.

@@ -101,6 +101,8 @@ def test_show_as_text_and_json(chronos: Lines) -> None:
         "end": None,
         "catch_up": "all",
         "jitter": 1.5,
+        "expires_after": None,
+        "overlap": "allow",
         "paused": False,
         "next": FAR_MS,
         "key": "k",
@@ -171,3 +173,10 @@ def test_invalid_arguments_print_one_error_line(
 ) -> None:
     [line] = chronos(*words, code=code)
     assert complaint in line
+
+
+def test_expiry_overlap_and_trigger(chronos: Lines) -> None:
+    options = ("--every", "1m", "--expires-after", "30s", "--overlap", "skip", "--json")
+    put = json.loads(chronos("put", "sync", "orders", "x", *options)[0])
+    assert (put["expires_after"], put["overlap"]) == (30, "skip")
+    assert chronos("trigger", "beat")[0].startswith("beat: published beat/trigger/")

@@ -79,6 +79,7 @@ REQUESTS = [
     (m.ListSchedules(0, ""), "read session"),
     (m.PauseSchedule(0, "s", True), "administer schedule idle"),
     (m.PauseSchedule(0, "s", False), "administer schedule idle, publish schedule idle"),
+    (m.TriggerSchedule(0, "s", bytes(16)), "administer schedule idle, publish schedule idle"),
     (m.DeleteSchedule(0, "s"), "administer schedule idle"),
     (m.PreviewSchedule(0, "s", None, 1), "describe schedule idle"),
     (m.PreviewSchedule(0, DAILY, None, 1), "describe session"),

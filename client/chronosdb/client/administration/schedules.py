@@ -10,7 +10,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from chronosdb.client.arguments import check_count, check_name, check_text, span_ms, time_ms
+from chronosdb.client.arguments import (
+    check_count,
+    check_name,
+    check_text,
+    schedule_runs,
+    span_ms,
+    time_ms,
+)
 from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.wire import messages as m
@@ -69,12 +76,24 @@ class Schedule:
     put_ts: int
     #: The next occurrence without jitter, or None if the schedule is paused or has ended.
     next_ts: int | None
+    expires_after: float | None = None
+    overlap: str = "allow"
+
+
+class _PutAtLevel2(m.PutSchedule, frozen=True, array_like=True, tag=60):
+    """The same request, for a definition whose options an older node would ignore."""
+
+    level = 2
+    feature = "expiry or overlap in a schedule"
 
 
 class Schedules:
     """Management of recurring schedules, available as `Client.schedules`."""
 
-    def __init__(self, cluster: Cluster, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, cluster: Cluster, now_ms: Callable[[], int], token: Callable[[], bytes]
+    ) -> None:
+        self._token = token
         self._now_ms = now_ms
         self._cluster = cluster
 
@@ -97,6 +116,8 @@ class Schedules:
         start: Time | None = None,
         end: Time | None = None,
         paused: bool | None = None,
+        expires_after: Duration | None = None,
+        overlap: str = "allow",
     ) -> Schedule:
         """Create or replace a schedule that publishes `payload` to `topic` repeatedly.
 
@@ -129,6 +150,8 @@ class Schedules:
             end: The exclusive upper bound on occurrences.
             paused: True pauses the schedule until it is resumed, or edited without this argument.
                 False makes an edit also end a pause made by `pause`.
+            expires_after: How long after its due time an event is no longer delivered.
+            overlap: "skip" drops an occurrence while some group has not finished the previous run.
 
         Raises:
             TypeError: a datetime is naive.
@@ -160,11 +183,15 @@ class Schedules:
                 f"a schedule's meta is {len(raw_meta)} bytes; at most {MAX_SCHEDULE_META_BYTES}"
                 " are allowed"
             )
-        spec = m.ScheduleSpec(topic, payload, checked_key, raw_meta, when, _catch_up(catch_up))
+        runs = _catch_up(catch_up), *schedule_runs(expires_after, overlap)
+        spec = m.ScheduleSpec(topic, payload, checked_key, raw_meta, when, *runs)
         self._warn_of(when)
         return await self._put(_check_schedule(name), spec, paused)
 
     async def _put(self, name: str, spec: m.ScheduleSpec, paused: bool | None) -> Schedule:
+        if spec.level:
+            request = _PutAtLevel2(0, name, spec, bool(paused), paused is False)
+            return _schedule((await self._cluster.call(request)).schedule)
         older = replace(spec, timetable=_without_auto(spec.timetable))
         reply = await self._cluster.call_compatible(
             _AUTO_LEVEL,
@@ -209,6 +236,18 @@ class Schedules:
         """
         checked = _check_schedule(name)
         return await self._schedule(m.PauseSchedule(0, checked, paused=False))
+
+    async def trigger(self, name: str) -> str:
+        """Publish one event of a schedule now, even if it is paused, and return the event's id.
+
+        The timetable is unchanged.
+
+        Raises:
+            NotFound: no such schedule.
+            Conflict: the schedule has `overlap="skip"`, and its previous run is unfinished.
+        """
+        request = m.TriggerSchedule(0, _check_schedule(name), self._token())
+        return (await self._cluster.call(request)).message_id
 
     async def delete(self, name: str) -> None:
         """Delete a schedule. Once this returns, none of its events fire.
@@ -354,4 +393,6 @@ def _schedule(found: m.Schedule) -> Schedule:
         generation=found.generation,
         put_ts=found.put_ms,
         next_ts=found.next_ms,
+        expires_after=None if spec.expires_after_ms is None else spec.expires_after_ms / 1000,
+        overlap="skip" if spec.skip_overlap else "allow",
     )

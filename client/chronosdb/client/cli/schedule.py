@@ -140,6 +140,19 @@ def _catch_up(text: str) -> str | float:
     help="Delay each occurrence by a pseudorandom amount up to this duration.",
 )
 @click.option(
+    "--expires-after",
+    callback=_seconds(),
+    metavar="DURATION",
+    help="Do not deliver an event that is later than this.",
+)
+@click.option(
+    "--overlap",
+    type=click.Choice(["allow", "skip"]),
+    default="allow",
+    show_default=True,
+    help="skip: drop an occurrence while some group has not finished the previous run.",
+)
+@click.option(
     "--paused", is_flag=True, default=None, help="Create the schedule in the paused state."
 )
 @pass_app
@@ -205,6 +218,18 @@ def pause(app: App, name: str) -> None:
 def resume(app: App, name: str) -> None:
     """Resume the paused schedule NAME from the current time."""
     _show(app, app.run(lambda db: db.schedules.resume(name)))
+
+
+@schedule.command()
+@click.argument("name")
+@pass_app
+def trigger(app: App, name: str) -> None:
+    """Publish one event of the schedule NAME now. Its timetable is unchanged."""
+    message_id = app.run(lambda db: db.schedules.trigger(name))
+    if app.json:
+        app.output.json({"schedule": name, "message_id": message_id})
+    else:
+        app.output.text([f"{name}: published {message_id}"])
 
 
 @schedule.command()
@@ -276,6 +301,8 @@ def _show(app: App, one: Schedule) -> None:
         *([] if one.cron is None else [("clock change", f"gap {one.gap}, fold {one.fold}")]),
         ("catch up", one.catch_up if isinstance(one.catch_up, str) else _span(one.catch_up)),
         *([("jitter", _span(one.jitter))] if one.jitter else []),
+        *([("expires after", _span(one.expires_after))] if one.expires_after else []),
+        *([] if one.overlap == "allow" else [("overlap", one.overlap)]),
         ("generation", one.generation),
         *([] if one.key is None else [("key", bytes_text(one.key))]),
         *(("meta", f"{name}={value}") for name, value in json_meta(one.meta).items()),
@@ -313,6 +340,8 @@ def _as_json(one: Schedule) -> dict[str, Any]:
         "end": one.end_ts,
         "catch_up": one.catch_up,
         "jitter": one.jitter,
+        "expires_after": one.expires_after,
+        "overlap": one.overlap,
         "paused": one.paused,
         "next": one.next_ts,
         "generation": one.generation,

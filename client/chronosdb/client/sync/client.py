@@ -80,6 +80,7 @@ class SyncSchedules(SyncWrapper[Schedules]):
     list = streaming(Schedules.list)
     pause = blocking(Schedules.pause)
     resume = blocking(Schedules.resume)
+    trigger = blocking(Schedules.trigger)
     delete = blocking(Schedules.delete)
     preview = blocking(Schedules.preview)
 

@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from chronosdb.wire.limits import (
     MAX_CRON_CHARS,
+    MAX_DELAY_MS,
     MAX_PREVIEW,
     MAX_SCHEDULE_META_BYTES,
     MAX_SCHEDULE_NAME_CHARS,
@@ -20,6 +21,7 @@ from chronosdb.wire.limits import (
 )
 from chronosdb.wire.messages.base import Answer, Count, Key, Millis, Name, Request
 from chronosdb.wire.messages.connection import Done
+from chronosdb.wire.messages.events import RequestToken
 
 ScheduleName: TypeAlias = Annotated[
     str, Meta(pattern=NAME_PATTERN, max_length=MAX_SCHEDULE_NAME_CHARS)
@@ -58,6 +60,15 @@ class ScheduleSpec(Struct, frozen=True, array_like=True):
     timetable: Timetable
     #: The missed occurrences to publish: "all", "latest", "none", or a maximum age in ms.
     catch_up: Word | Count
+    #: How long after its due time each event expires.
+    expires_after_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] | None = None
+    #: Whether an occurrence is skipped while the previous one's event is unfinished.
+    skip_overlap: bool = False
+
+    @property
+    def level(self) -> int:
+        """The feature level of a node that obeys this definition."""
+        return 2 if self.skip_overlap or self.expires_after_ms is not None else 0
 
 
 class Schedule(Struct, frozen=True, array_like=True):
@@ -124,6 +135,22 @@ class DeleteSchedule(Request[Done], frozen=True, array_like=True, tag=66):
     """Delete a schedule and cancel its pending events."""
 
     name: ScheduleName
+
+
+class Triggered(Answer, frozen=True, array_like=True, tag=59):
+    """The id of the event that `TriggerSchedule` has stored."""
+
+    message_id: str
+
+
+class TriggerSchedule(Request[Triggered], frozen=True, array_like=True, tag=69):
+    """Publish one event of a schedule now. Requests with the same `token` store one event."""
+
+    level = 2
+    feature = "triggering a schedule"
+
+    name: ScheduleName
+    token: RequestToken
 
 
 class Preview(Answer, frozen=True, array_like=True, tag=68):

@@ -317,12 +317,29 @@ class ChangeScheduleAs(Message, frozen=True, array_like=True, tag=280):
     """Forward a user's change of a schedule to the Raft leader. Response: as for `change`."""
 
     caller: ScheduleCaller
-    change: m.PutSchedule | m.PauseSchedule | m.DeleteSchedule
+    change: m.PutSchedule | m.PauseSchedule | m.DeleteSchedule | m.TriggerSchedule
+
+
+class RunsChecked(Message, frozen=True, array_like=True, tag=291):
+    """Why each of the events is unfinished, by id. Finished and unknown events are left out."""
+
+    unfinished: dict[str, str]
+
+
+class CheckRuns(m.Call[RunsChecked], frozen=True, array_like=True, tag=290):
+    """Ask which events of schedules are unfinished."""
+
+    level = 2
+
+    topic: Name
+    partition: PartitionId
+    ids: Annotated[list[str], Meta(max_length=1024)]
 
 
 #: The requests that are sent to a partition's leader. They declare their responses.
 _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
+    CheckRuns,
     *(PublishOccurrence, ForwardPublish, ForwardTransact, RelayEffects, RetryLetters),
     RescheduleWhere,
 )
@@ -332,6 +349,7 @@ _NodeRequest: TypeAlias = (
     | m.PutSchedule
     | m.PauseSchedule
     | m.DeleteSchedule
+    | m.TriggerSchedule
     | ChangeScheduleAs  # Needs feature level 1.
     | ListGroupParts
     | LockGroup
@@ -352,6 +370,7 @@ _NodeResponse: TypeAlias = (
     | m.GroupReply
     | m.GroupMoved
     | m.ScheduleReply
+    | m.Triggered
     | GroupParts
     | GroupLocked
     | GroupEnded

@@ -15,6 +15,7 @@ import msgspec
 
 from chronosdb.raft import ScheduleInfo
 from chronosdb.sched import CatchUp, Recurrence, RecurrenceError, Wanted, wanted
+from chronosdb.sched.catch_up import GRACE_MS
 from chronosdb.sched.local_time import Fold, Gap
 from chronosdb.wire import Row, partition_for
 from chronosdb.wire import messages as m
@@ -31,7 +32,8 @@ _ROW_BYTES: Final = 256
 _HOUR_MS: Final = 3_600_000
 
 _decode = msgspec.msgpack.Decoder(m.ScheduleSpec).decode
-encode_spec = msgspec.msgpack.Encoder().encode
+#: The number of fields in a definition below feature level 2.
+_BASE_FIELDS: Final = 6
 
 
 class Plan:
@@ -41,6 +43,8 @@ class Plan:
         self.info = info
         self.spec = spec_of(info)
         self.catch_up = catch_up_of(self.spec)
+        #: How early events are published. Whether a run would overlap is known only at its time.
+        self.lead_ms = 0 if self.spec.skip_overlap else LEAD_MS
         #: The next occurrence to consider, or None. Invariant: all earlier ones were published, or
         #: skipped by the catch-up policy.
         self.next_ms = next_ms
@@ -69,7 +73,7 @@ class Plan:
     def wake_ms(self) -> int:
         """When to publish: halfway through the lead time, so that nearby events share a round."""
         assert self.next_ms is not None
-        return self.next_ms - LEAD_MS // 2
+        return self.next_ms - self.lead_ms // 2
 
     @property
     def mark(self) -> str:
@@ -83,34 +87,36 @@ class Plan:
         return max(1, min(_ROUND_OCCURRENCES, _ROUND_BYTES // row))
 
     def is_near(self, now_ms: int) -> bool:
-        """Return whether the next occurrence is due soon enough (within LEAD_MS) to publish now."""
-        return self.next_ms is not None and self.next_ms <= now_ms + LEAD_MS
+        """Return whether the next occurrence is due soon enough to publish now."""
+        return self.next_ms is not None and self.next_ms <= now_ms + self.lead_ms
 
     def wanted(self, now_ms: int) -> Wanted:
         """Return the schedule's occurrences to publish now, up to the limit per scheduler pass."""
-        if self.next_ms is not None and now_ms <= self.next_ms <= now_ms + LEAD_MS:
+        until_ms = now_ms + self.lead_ms
+        if self.next_ms is not None and now_ms - GRACE_MS <= self.next_ms <= until_ms:
             following = self.first_after(self.next_ms)
-            if following is None or following > now_ms + LEAD_MS:
+            if following is None or following > until_ms:
                 return Wanted([self.next_ms], following)
         return wanted(
             self.rule,
             self.catch_up,
             done_ms=self.info.done_ms,
             now_ms=now_ms,
-            until_ms=now_ms + LEAD_MS,
+            until_ms=until_ms,
             limit=self.limit,
         )
 
     def row(self, occurrence: int) -> Row:
         """Build the event to publish for the scheduled time `occurrence`, as one row of a batch."""
         jitter = self.spec.timetable.jitter_ms
-        return Row(
-            message_id=self.message_id(occurrence),
-            due_ms=self.rule.due_ms(self.info.name, occurrence) if jitter else occurrence,
-            key=self.spec.key or b"",
-            meta=self.spec.meta,
-            payload=self.spec.payload,
-        )
+        due_ms = self.rule.due_ms(self.info.name, occurrence) if jitter else occurrence
+        return self.event(self.message_id(occurrence), due_ms)
+
+    def event(self, message_id: bytes, due_ms: int) -> Row:
+        """Build an event with the schedule's content."""
+        spec = self.spec
+        expires_ms = None if spec.expires_after_ms is None else due_ms + spec.expires_after_ms
+        return Row(message_id, due_ms, spec.key or b"", spec.meta, spec.payload, 0, expires_ms)
 
     def message_id(self, occurrence: int) -> bytes:
         """Return the event id for an occurrence."""
@@ -140,6 +146,13 @@ def _first_by_cron(timetable: m.Timetable, after_ms: int) -> int | None:
 def row_bytes(*fields: bytes) -> int:
     """Return the approximate cost in memory of an event with these fields."""
     return _ROW_BYTES + sum(map(len, fields))
+
+
+def encode_spec(spec: m.ScheduleSpec) -> bytes:
+    """Encode a definition. Unused options are left out, so that it equals one stored without them."""
+    return msgspec.msgpack.encode(
+        spec if spec.level else msgspec.structs.astuple(spec)[:_BASE_FIELDS]
+    )
 
 
 def spec_of(info: ScheduleInfo) -> m.ScheduleSpec:

@@ -32,6 +32,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.schedules.agenda import STEP, Agenda
 from chronosdb.node.schedules.leadership import SchedulerLeadership
+from chronosdb.node.schedules.overlap import Overlaps
 from chronosdb.node.schedules.schedule import Plan, row_bytes
 from chronosdb.node.schedules.sender import Sender
 from chronosdb.raft import AdvanceSchedules, ScheduleInfo
@@ -58,6 +59,8 @@ class _Job:
     plan: Plan
     occurrences: list[int]
     following: int | None
+    #: Occurrences up to this one count as done, even without an event.
+    skipped: int = 0
 
 
 class Scheduler:
@@ -84,6 +87,7 @@ class Scheduler:
         self._names = KeyedLock[str]()
         self._agenda = Agenda(metadata, self._changed)
         self._sender = Sender(metadata, broker, leadership, fanout)
+        self.overlaps = Overlaps(env, metadata, broker)
         #: Brings the scheduler up to date with the metadata.
         self.refresh = self._agenda.refresh
         #: Called with the old generation and its end time when any node replaces a schedule.
@@ -220,9 +224,27 @@ class Scheduler:
                 name = plan.info.name
                 errors.append(AuthError(f"the owner of schedule {name!r} may no longer publish"))
         jobs = await _jobs(allowed, now_ms, _ROUND_BYTES)
+        jobs = await self._without_overlaps(jobs, errors)
         errors += await self._publish(jobs)
         errors += await self._record_progress([job for job in jobs if self._is_stored(job)])
         return next(iter(errors), None)
+
+    async def _without_overlaps(self, jobs: list[_Job], errors: list[ChronosError]) -> list[_Job]:
+        """Leave at most one run to each schedule that forbids overlaps. Drop undecided jobs."""
+        single = {job.plan: job for job in jobs if job.plan.spec.skip_overlap and job.occurrences}
+        for plan, job in single.items():
+            # Of several missed occurrences the latest runs, unless another was begun before.
+            begun = [o for o in job.occurrences if plan.message_id(o).decode() == plan.info.run_id]
+            job.skipped, job.occurrences = job.occurrences[-1], begun or job.occurrences[-1:]
+        runs = {plan: plan.message_id(job.occurrences[0]) for plan, job in single.items()}
+        refused = await self.overlaps.admit(runs) if runs else {}
+        for plan, why in refused.items():
+            if isinstance(why, ChronosError):
+                errors.append(why)
+            else:
+                logger.info("schedule %s skips an occurrence: %s", plan.info.name, why)
+                single[plan].occurrences = []
+        return [job for job in jobs if not isinstance(refused.get(job.plan), ChronosError)]
 
     async def _publish(self, jobs: list[_Job]) -> list[ChronosError]:
         """Store the jobs' events, in all partitions at once, and return the errors."""
@@ -261,7 +283,8 @@ class Scheduler:
         """Record the schedules' progress in the metadata, and return the error if that fails."""
         for start in range(0, len(jobs), SCHEDULE_MARKS_MAX):
             chunk = jobs[start : start + SCHEDULE_MARKS_MAX]
-            marks = {job.plan.mark: job.occurrences[-1] for job in chunk if job.occurrences}
+            done = ((job.plan.mark, max([job.skipped, *job.occurrences[-1:]])) for job in chunk)
+            marks = {mark: done_ms for mark, done_ms in done if done_ms}
             try:
                 if marks:
                     await self._metadata.change(AdvanceSchedules(marks))

@@ -1,4 +1,4 @@
-"""Operations on recurring schedules: put, get, list, pause, resume, delete and preview."""
+"""Operations on recurring schedules: put, get, list, pause, resume, trigger, delete and preview."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from typing import Final, TypeAlias, TypeVar, cast, get_args
 import trio
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout import Fanout
@@ -42,8 +43,9 @@ from chronosdb.raft import (
     ScheduleInfo,
 )
 from chronosdb.sched.recurrence import JITTER_MAX_MS
+from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
 
 _PAGE: Final = 100
 #: Timeout for a change forwarded to the scheduler, which may have to wait out its grace period.
@@ -57,7 +59,7 @@ _RETRY_S: Final = 0.1
 _RECENT_MS: Final = 60_000
 
 A = TypeVar("A", bound=m.Message)
-_Request: TypeAlias = m.PutSchedule | m.PauseSchedule | m.DeleteSchedule
+_Request: TypeAlias = m.PutSchedule | m.PauseSchedule | m.DeleteSchedule | m.TriggerSchedule
 
 
 class Schedules:
@@ -111,6 +113,9 @@ class Schedules:
             NotFound: there is no such topic.
             Overloaded: there are too many schedules.
         """
+        require_level(
+            self._metadata.view, FeatureLevel(spec.level), "expiry or overlap in a schedule"
+        )
         if self._metadata.view.feature_level < FeatureLevel.V1:
             spec = self._complete(name, spec)  # An older Raft leader would reject the defaults.
         request = m.PutSchedule(NO_REQUEST, name, spec, paused, resume)
@@ -124,6 +129,17 @@ class Schedules:
     async def delete(self, name: str, caller: ScheduleCaller | None) -> None:
         """Delete a schedule and cancel its pending events; raise NotFound if it does not exist."""
         await self._on_leader(m.DeleteSchedule(NO_REQUEST, name), caller, m.Done)
+
+    async def trigger(self, name: str, token: bytes, caller: ScheduleCaller | None) -> m.Triggered:
+        """Publish one event of a schedule now, even if it is paused.
+
+        Raises:
+            NotFound: there is no such schedule.
+            Conflict: the schedule forbids overlaps, and its previous run is unfinished.
+        """
+        require_level(self._metadata.view, FeatureLevel.V2, m.TriggerSchedule.feature)
+        request = m.TriggerSchedule(NO_REQUEST, name, token)
+        return await self._on_leader(request, caller, m.Triggered)
 
     async def get(self, name: str) -> m.Schedule:
         """Return a schedule, or raise NotFound."""
@@ -306,6 +322,30 @@ class Schedules:
             await self._change(DeleteSchedule(name))
         return m.Done(NO_REQUEST)
 
+    async def _trigger(
+        self, request: m.TriggerSchedule, caller: ScheduleCaller | None
+    ) -> m.Triggered:
+        name = request.name
+        message_id = f"{name}/trigger/{request.token.hex()}".encode()
+        async with self.scheduler.change(name):
+            self._check_topic(name, caller)
+            plan = Plan(self._info(name))
+            if plan.spec.skip_overlap:
+                why = (await self.scheduler.overlaps.admit({plan: message_id})).get(plan)
+                if isinstance(why, ChronosError):
+                    raise why
+                if why is not None:
+                    raise Conflict(
+                        f"schedule {name!r} forbids overlaps, and {why}: try again later"
+                    )
+            topic = self._broker.topic(plan.info.topic)
+            batch = EventBatch(encode_batch([plan.event(message_id, self._env.clock.now_ms())]))
+            with suppress(Conflict):  # A retry: the event is stored, with an earlier due time.
+                await self._broker.router.publish(
+                    topic.name, plan.partition_of(message_id, topic.partitions), batch
+                )
+        return m.Triggered(NO_REQUEST, message_id.decode())
+
     async def _pause_and_cancel(self, name: str, now_ms: int) -> None:
         """Pause a schedule and cancel its pending events.
 
@@ -378,6 +418,8 @@ class Schedules:
                 return await self._broker.run_shielded(partial(self._put, request, caller))
             case m.PauseSchedule():
                 return await self._broker.run_shielded(partial(self._pause, request, caller))
+            case m.TriggerSchedule():
+                return await self._broker.run_shielded(partial(self._trigger, request, caller))
         return await self._broker.run_shielded(partial(self._delete, request.name, caller))
 
     async def _change(self, command: Command) -> Result:

@@ -264,6 +264,16 @@ class AdvanceSchedules:
 
 
 @dataclass(frozen=True, slots=True)
+class RecordRuns:
+    """Record the latest event of schedules whose runs must not overlap.
+
+    `runs` maps an event's id, which begins with its schedule's name and "/", to its partition.
+    """
+
+    runs: Settings
+
+
+@dataclass(frozen=True, slots=True)
 class PutOwnedSchedule(PutSchedule):
     """A `PutSchedule` that also records the user on whose behalf the schedule publishes."""
 
@@ -300,6 +310,7 @@ ScheduleCommand: TypeAlias = (
     | ResumeSchedule
     | DeleteSchedule
     | AdvanceSchedules
+    | RecordRuns
     | PutOwnedSchedule
     | ResumeOwnedSchedule
 )

@@ -33,6 +33,7 @@ LEVEL_SETTING: Final = "feature_level"
 #: Commands added after `BASE`.
 COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     commands.PutOwnedSchedule: FeatureLevel.V1,
+    commands.RecordRuns: FeatureLevel.V2,
     commands.ResumeOwnedSchedule: FeatureLevel.V1,
     commands.SwapAccount: FeatureLevel.V1,
     commands.UpdateTopic: FeatureLevel.V1,

@@ -17,6 +17,7 @@ from chronosdb.raft.machine.commands import (
     PauseSchedule,
     PutOwnedSchedule,
     PutSchedule,
+    RecordRuns,
     ResumeOwnedSchedule,
     ResumeSchedule,
     ScheduleCommand,
@@ -44,7 +45,7 @@ class Schedules:
         """The schedules, as an immutable object that each change replaces."""
         return self._schedules
 
-    def apply(self, command: ScheduleCommand, index: int, level: int) -> Result:
+    def apply(self, command: ScheduleCommand, index: int, level: int) -> Result:  # noqa: PLR0911
         """Apply the schedule command at log `index`, under the cluster's feature `level`."""
         match command:
             case PutOwnedSchedule() | ResumeOwnedSchedule():
@@ -59,6 +60,8 @@ class Schedules:
                 return self._delete(command)
             case AdvanceSchedules():
                 return self._advance(command)
+            case RecordRuns():
+                return self._record_runs(command)
         assert_never(command)
 
     def delete_of_topic(self, topic: str) -> None:
@@ -85,6 +88,8 @@ class Schedules:
             return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
         self._nbytes = grown
         info = ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms)
+        if known is not None and known.topic == c.topic:
+            info = replace(info, run_id=known.run_id, run_partition=known.run_partition)
         held = known is not None and known.paused and not known.draft
         self._keep(replace(info, draft=c.paused and not held and level >= FeatureLevel.V2))
         return Result(Status.OK, created=known is None, id=index)
@@ -136,13 +141,21 @@ class Schedules:
                 self._keep(replace(known, done_ms=done_ms))
         return Result(Status.OK)
 
+    def _record_runs(self, c: RecordRuns) -> Result:
+        for run_id, partition in c.runs.items():
+            known = self._schedules.get(run_id.partition("/")[0])
+            if known and len(run_id) <= limits.SCHEDULE_EVENT_ID_CHARS_MAX:
+                self._keep(replace(known, run_id=run_id, run_partition=partition))
+        return Result(Status.OK)
+
     def _keep(self, schedule: ScheduleInfo) -> None:
         self._schedules = self._schedules.with_item(schedule.name, schedule)
 
     def to_plain(self) -> list[Any]:
         """Serialize the schedules for a snapshot (FORMAT.md)."""
         return [
-            _FIELDS(s)[: 9 if s.draft else 8 if s.owner else 7] for s in self._schedules.after()
+            _FIELDS(s)[: 11 if s.run_id else 9 if s.draft else 8 if s.owner else 7]
+            for s in self._schedules.after()
         ]
 
     @classmethod

@@ -142,6 +142,9 @@ class ScheduleInfo:
     owner: str = ""
     #: Whether the schedule is paused only because its definition said so. Needs feature level 2.
     draft: bool = False
+    #: The id and partition of the latest event, if runs must not overlap. Needs feature level 2.
+    run_id: str = ""
+    run_partition: int = 0
 
     def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
         """Return whether the schedule already has this topic, definition and paused state."""

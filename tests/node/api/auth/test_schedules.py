@@ -17,6 +17,7 @@ CHANGES = {
     "put": lambda session: session.put_schedule("s", spec=OWN),
     "resume": lambda session: session.pause_schedule("s", paused=False),
     "pause": lambda session: session.pause_schedule("s", paused=True),
+    "trigger": lambda session: session.trigger_schedule("s", token=bytes(16)),
     "delete": lambda session: session.delete_schedule("s"),
 }
 

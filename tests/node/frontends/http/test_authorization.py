@@ -57,6 +57,7 @@ NEEDS = {
     "get_schedule": ("read schedule", None),
     "pause_schedule": ("administer schedule", None),
     "resume_schedule": ("administer schedule, publish schedule", None),
+    "trigger_schedule": ("administer schedule, publish schedule", None),
     "delete_schedule": ("administer schedule", None),
 }
 BY_NAME = {endpoint.handler.__name__: endpoint for endpoint in ENDPOINTS}

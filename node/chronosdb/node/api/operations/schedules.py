@@ -35,8 +35,12 @@ def _new_topic(*_args: object, spec: m.ScheduleSpec, **_kwargs: object) -> Needs
     return Permission(Action.ADMINISTER, topic), Permission(Action.PUBLISH, topic)
 
 
+def _publish(session: BaseSession, name: str, **_kwargs: object) -> Needs:
+    return (Permission(Action.PUBLISH, _schedule(session, name)),)
+
+
 def _publish_if_resumed(session: BaseSession, name: str, *, paused: bool) -> Needs:
-    return () if paused else (Permission(Action.PUBLISH, _schedule(session, name)),)
+    return () if paused else _publish(session, name)
 
 
 class ScheduleOperations(BaseSession):
@@ -77,6 +81,12 @@ class ScheduleOperations(BaseSession):
         """Delete a schedule and cancel its pending events."""
         caller = self._backend.schedule_owners.caller(self.principal, name)
         await self._backend.schedules.delete(name, caller)
+
+    @operation(Action.ADMINISTER, _schedule, m.TriggerSchedule, also=_publish)
+    async def trigger_schedule(self, name: str, *, token: bytes) -> m.Triggered:
+        """Publish one event of a schedule now. Calls with the same `token` store one event."""
+        caller = self._backend.schedule_owners.caller(self.principal, name)
+        return await self._backend.schedules.trigger(name, token, caller)
 
     @operation(Action.DESCRIBE, _previewed, m.PreviewSchedule)
     async def preview_schedule(

@@ -17,6 +17,7 @@ CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "outcome": ("cancelled", "rescheduled"),
     "mode": (*MODES, "kafka"),
     "severity": ("critical", "warning"),
+    "overlap": ("allow", "skip"),
     "gap": ("auto", "skip", "shift"),
     "fold": ("auto", "first", "last", "both"),
 }
@@ -114,6 +115,9 @@ _SCHEDULES: Final = {
     "every": "The interval, in place of `cron`.",
     "every_ms": "The interval; null for a cron schedule.",
     "fold": "What to do with a local time that daylight saving repeats.",
+    "overlap": "Whether a run is skipped while the previous one is unfinished.",
+    "expires_after_ms": "How long after its due time each event expires, in ms; null for never.",
+    "NewSchedule.expires_after": "How long after its due time each event expires.",
     "gap": "What to do with a local time that daylight saving omits.",
     "generation": "Increases when the schedule changes.",
     "jitter": "The most by which an occurrence is delayed, to spread load.",

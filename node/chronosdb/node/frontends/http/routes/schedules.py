@@ -10,7 +10,7 @@ import trio
 from msgspec import Meta
 from msgspec.structs import asdict
 
-from chronosdb.client.arguments import span_ms
+from chronosdb.client.arguments import schedule_runs, span_ms
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -58,6 +58,8 @@ class NewSchedule(NewContent):
     start: Time | None = None
     end: Time | None = None
     paused: bool | None = None
+    expires_after: Duration | None = None
+    overlap: Literal["allow", "skip"] = "allow"
 
 
 class Runs(Input):
@@ -93,6 +95,14 @@ class Schedule(Content):
     put_ts: int
     next_ts: int | None
     next_runs: list[int]
+    expires_after_ms: int | None
+    overlap: str
+
+
+class Triggered(Output):
+    """The event that a schedule has published on request."""
+
+    message_id: str
 
 
 class SchedulePage(Output):
@@ -136,7 +146,8 @@ async def put_schedule(call: Call, name: Name, body: NewSchedule) -> Schedule:
             f"a schedule may have {limits.MAX_SCHEDULE_PAYLOAD_BYTES} bytes of payload and"
             f" {limits.MAX_SCHEDULE_META_BYTES} of meta, not {len(payload)} and {len(meta)}"
         )
-    spec = m.ScheduleSpec(body.topic, payload, body.raw_key(), meta, timetable, catch_up)
+    runs = schedule_runs(body.expires_after, body.overlap)
+    spec = m.ScheduleSpec(body.topic, payload, body.raw_key(), meta, timetable, catch_up, *runs)
     put = partial(call.session.put_schedule, paused=bool(body.paused), resume=body.paused is False)
     return await _shown(call, (await call.retry(put, name, spec=spec)).schedule, Runs())
 
@@ -167,6 +178,13 @@ async def resume_schedule(call: Call, name: Name) -> Schedule:
     return await _shown(call, schedule, Runs())
 
 
+@routes.post(_SCHEDULE + "/trigger")
+async def trigger_schedule(call: Call, name: Name) -> Triggered:
+    """Publish one event of a schedule now. Its timetable is unchanged."""
+    reply = await call.retry(call.session.trigger_schedule, name, token=call.random.randbytes(16))
+    return Triggered(reply.message_id)
+
+
 async def _shown(
     call: Call, schedule: m.Schedule, wanted: Runs, max_payload: int = limits.MAX_PAYLOAD_BYTES
 ) -> Schedule:
@@ -186,4 +204,6 @@ async def _shown(
         put_ts=schedule.put_ms,
         next_ts=schedule.next_ms,
         next_runs=runs,
+        expires_after_ms=spec.expires_after_ms,
+        overlap="skip" if spec.skip_overlap else "allow",
     )
