@@ -13,8 +13,7 @@ def test_delays_double_up_to_the_limit_until_reset():
     assert backoff.next_s() == 1
 
 
-@pytest.mark.usefixtures("clock")
-async def test_an_error_lets_running_calls_finish_and_starts_no_more():
+async def test_an_error_lets_running_calls_finish_and_starts_no_more(clock):
     finished = []
 
     async def run(item):
@@ -25,4 +24,4 @@ async def test_an_error_lets_running_calls_finish_and_starts_no_more():
 
     with pytest.raises(NotFound):
         await run_each([1, 2, 3, 4], run, 2)
-    assert finished == [1, 3]
+    assert (finished, clock.current_time()) == ([1, 3], 4)

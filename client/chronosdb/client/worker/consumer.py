@@ -30,6 +30,9 @@ _STUCK_S: Final = UNWIND_S + 2.0
 class WorkerStuck(RuntimeError):
     """A worker has stopped because too many of its threads hang. Restart the process."""
 
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+
 
 class Consumer:
     """One handler's calls. `serve` runs in as many tasks as the handler's concurrency."""
