@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
+import trio.testing
 
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.http import server
@@ -117,6 +118,7 @@ async def test_a_connection_that_the_client_closed_is_released_at_once(request_b
             await stream.send_all(request_bytes)
             for _ in range(responses):
                 await stream.receive_some()
+                await trio.testing.wait_all_tasks_blocked()
             await stream.send_eof()
             with trio.fail_after(10):
                 while await stream.receive_some():
