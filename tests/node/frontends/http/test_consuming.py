@@ -194,10 +194,11 @@ async def test_a_continued_retry_leaves_letters_that_failed_again(autojump_clock
 async def test_a_long_reason_is_shortened(autojump_clock, dead_letter):
     reason = "Error: refused 💥\n" + "    at send (/srv/app/transport.js:41:13)\n" * 500
     async with standalone_api(autojump_clock, max_attempts=1) as (api, _):
-        await publish(api, 1)
+        await publish(api, 1, message_id=7)
         [event] = (await api.post("/topics/t/groups/g/pull", wait=5))["events"]
         nack = {"receipts": [event["receipt"]], "reason": reason, "dead_letter": dead_letter}
         await api.post("/topics/t/groups/g/nack", 204, **nack)
         await trio.sleep(1)
         [letter] = await api.pages("/topics/t/dead-letters", "dead_letters")
         assert letter["failure"]["reason"] == reason[:1024]
+        assert (await api.post(LETTERS + "/purge", ids=[7]))["count"] == 1

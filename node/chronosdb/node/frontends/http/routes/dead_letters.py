@@ -67,7 +67,7 @@ class LetterQuery(LetterFilter):
 class LetterSelection(LetterFilter):
     """Dead letters by group, reason, time and id (their own or the original). Otherwise set `all`."""
 
-    ids: Annotated[frozenset[MessageId], Meta(max_length=limits.MAX_PAGE_ROWS)] | None = None
+    ids: Annotated[frozenset[MessageId | int], Meta(max_length=limits.MAX_PAGE_ROWS)] | None = None
     all: bool = False
     dry_run: bool = False
     cursor: Cursor = ""
@@ -154,7 +154,8 @@ async def _change(
     call.require(Action.CHANGE, dead_letter_topic(topic))
     partitions, result = await _partitions(call, topic), Affected()
     began_ms, cursor = _continued(selection.cursor) if selection.cursor else (call.now_ms(), "")
-    wanted = selection.selection(began_ms, selection.ids)
+    ids = None if selection.ids is None else frozenset(map(str, selection.ids))
+    wanted = selection.selection(began_ms, ids)
     changed: set[tuple[str, str]] = set()
 
     def may_have_failed_again(letter: Letter) -> bool:
