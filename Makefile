@@ -48,7 +48,7 @@ format: $(READY) ## fix formatting and imports
 	$(BIN)/ruff format .
 
 bench: $(READY) ## measure ChronosDB and record the results in docs/measured/ (about 35 minutes)
-	$(BIN)/pip install --quiet --disable-pip-version-check matplotlib
+	$(BIN)/pip install --quiet --disable-pip-version-check matplotlib 'psycopg[binary]'
 	$(BIN)/python -m bench headline --record
 
 bench-peers: $(READY) ## compare with Redis, PostgreSQL, NATS and beanstalkd, installing them if needed (about an hour)
@@ -76,7 +76,7 @@ mixed: $(READY) ## check a mixed workload under kills and restarts: make mixed M
 cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: make cluster-load MINUTES=30 SECURE=1
 	$(BIN)/python -m tests.process.load --nodes 3 --rate 5000 --every 15 --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1) $(if $(filter-out 0,$(SECURE)),--secure)
 
-upgrade-test: $(READY) ## roll three nodes from the released version to this one and back, under load
+upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade
 
 lock: $(READY) ## regenerate requirements.lock from pyproject.toml

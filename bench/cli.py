@@ -31,6 +31,7 @@ from bench.pieces import (
     lateness,
     partitions,
     pending,
+    production,
     publish,
     rebalance,
     replay,
@@ -46,6 +47,7 @@ from bench.plots import draw
 from bench.record import read_record
 
 PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
+    "production": production.piece,
     "publish": publish.piece,
     "latency": latency.piece,
     "blocking": blocking.piece,

@@ -12,8 +12,22 @@ from bench import cells
 from bench.case import Table
 from bench.record import Record
 
+_PRODUCTION: Final = (
+    "publish p50 {CASE, ChronosDB|publish p50 ms} ms, p99 {CASE, ChronosDB|publish p99 ms} ms;"
+    " lateness p99 {CASE, ChronosDB|late p99 ms} ms. PostgreSQL: {CASE, PostgreSQL|publish p50 ms},"
+    " {CASE, PostgreSQL|publish p99 ms} and {CASE, PostgreSQL|late p99 ms} ms"
+)
 #: Work, section, piece and result. `{case|figure}` stands for that figure's median.
 ROWS: Final = (
+    *(
+        (
+            f"Single publishes to 48 partitions, consumed meanwhile: {case}",
+            "bench",
+            "production",
+            _PRODUCTION.replace("CASE", case),
+        )
+        for case in ("1 node, 1,000/s", "3 nodes, 200/s")
+    ),
     (
         "Lateness at 20,000 events/s",
         "bench",
@@ -72,17 +86,19 @@ UNMEASURED: Final = "(not measured)"
 
 
 def table(records: Mapping[str, Record]) -> str:
-    """Render the rows as Markdown, from the record of each section."""
+    """Render the rows as Markdown, from the record of each section. Omit unrecorded pieces."""
     lines = ["| Work | Result |", "|---|---|"]
     for work, section, piece, result in ROWS:
-        median = partial(_median, records[section].table(piece))
+        if (measured := records[section].table(piece)) is None:
+            continue
+        median = partial(_median, measured)
         filled = re.sub(r"\{(.+?)\|(.+?)\}", median, result)
         lines.append(f"| {work} | {filled} |")
     return "\n".join([*lines, ""])
 
 
-def _median(measured: Table | None, field: re.Match[str]) -> str:
+def _median(measured: Table, field: re.Match[str]) -> str:
     case, figure = field.groups()
-    results = [one for one in measured.results if one.case == case] if measured else []
+    results = [one for one in measured.results if one.case == case]
     numbers = [number for one in results for number in cells.values(one, figure)]
     return cells.shown(float(f"{statistics.median(numbers):.3g}")) if numbers else UNMEASURED

@@ -16,6 +16,7 @@ from bench.pieces import (
     lateness,
     partitions,
     pending,
+    production,
     publish,
     replication,
     restart,
@@ -29,7 +30,8 @@ from bench.pieces import (
 def pieces() -> list[Piece]:
     """Return the pieces, reduced to the quoted cases."""
     return [
-        # First, so that the events of all its cases have fired in bulk.
+        production.piece(),
+        # Before the other users of its datasets, so that all its events have fired in bulk.
         _without(drain.piece(), "cold", "log order, singly"),
         _without(lateness.piece(), "published last"),
         pending.piece(),

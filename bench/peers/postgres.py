@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Generator, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 from threading import Lock
 from typing import Any, Final
@@ -36,11 +37,15 @@ CREATE TABLE event (id bigint PRIMARY KEY, due timestamptz NOT NULL, payload byt
 CREATE INDEX ON event (due);
 """
 _INSERT: Final = b"INSERT INTO event VALUES ($1, $2, $3) ON CONFLICT DO NOTHING"
-_TAKE: Final = b"""
+TAKE_ROWS: Final = 500
+TAKE: Final = (
+    b"""
 DELETE FROM event WHERE ctid = ANY (ARRAY (
-    SELECT ctid FROM event WHERE due <= now() ORDER BY due LIMIT 500 FOR UPDATE SKIP LOCKED
+    SELECT ctid FROM event WHERE due <= now() ORDER BY due LIMIT %d FOR UPDATE SKIP LOCKED
 )) RETURNING payload
 """
+    % TAKE_ROWS
+)
 
 
 class Postgres(Peer):
@@ -61,7 +66,7 @@ class Postgres(Peer):
         return "postgres" if os.getuid() == 0 else None
 
     def prepare(self, home: Path) -> None:
-        """Run initdb as the server's user."""
+        """Create the data directory as the server's user."""
         data, owner = home / "data", self.owner()
         data.mkdir(mode=0o700)
         ownership: dict[str, Any] = {}
@@ -72,12 +77,15 @@ class Postgres(Peer):
             home.chmod(0o755)
             home.parent.chmod(0o755)
             ownership = {"user": account.pw_uid, "group": account.pw_gid}
-        command = [str(_program("initdb")), "-D", str(data), "-A", "trust", "-U", "postgres"]
-        done = subprocess.run(
-            [*command, "--no-sync"], cwd=home, capture_output=True, check=False, **ownership
-        )
+        name, *options = self._creation()
+        command = [str(_program(name)), "-D", str(data), "-U", "postgres", "--no-sync", *options]
+        done = subprocess.run(command, cwd=home, capture_output=True, check=False, **ownership)
         if done.returncode:
-            raise BenchError(f"initdb: {done.stderr.decode(errors='replace')[-500:]}")
+            raise BenchError(f"{name}: {done.stderr.decode(errors='replace')[-500:]}")
+
+    def _creation(self) -> list[str]:
+        """Return the program that creates the data directory, and its own options."""
+        return ["initdb", "-A", "trust"]
 
     def command(self, home: Path, *, durable: bool) -> list[str]:
         """Build the command line. Durability is always on, because it costs little here."""
@@ -93,6 +101,11 @@ class Postgres(Peer):
 
     def setup(self) -> None:
         self._request(_TABLE)
+
+    def require_a_standby(self) -> None:
+        """Make each commit wait until one standby has synced it."""
+        self._request(b"ALTER SYSTEM SET synchronous_standby_names = 'ANY 1 (*)'")
+        self._request(b"SELECT pg_reload_conf()")
 
     def pending(self) -> int:
         return int(self._request(b"SELECT count(*) FROM event WHERE due > now()").get_value(0, 0))
@@ -123,7 +136,7 @@ class Postgres(Peer):
         """Delete due rows, yield them, then commit, so that a crash causes redelivery."""
         self._request(b"ANALYZE event")
         with self._link() as link:
-            _checked(link.prepare(b"take", _TAKE))
+            _checked(link.prepare(b"take", TAKE))
             link.enter_pipeline_mode()
             last = b"SELECT 1"
             while True:
@@ -157,6 +170,16 @@ class Postgres(Peer):
     def _request(self, query: bytes) -> Any:
         with self._link() as link:
             return _checked(link.exec_(query))
+
+
+@dataclass(frozen=True)
+class Standby(Postgres):
+    """A streaming replica of the server at the port `primary`."""
+
+    primary: int = 0
+
+    def _creation(self) -> list[str]:
+        return ["pg_basebackup", "-R", "-c", "fast", "-h", "127.0.0.1", "-p", str(self.primary)]
 
 
 def _program(name: str) -> str | None:

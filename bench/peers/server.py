@@ -7,6 +7,7 @@ import pwd
 import signal
 import subprocess
 import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
@@ -91,6 +92,16 @@ class Server:
                 continue  # The process has exited.
             total += int(rollup.partition("\nPss:")[2].split()[0]) * 1024
         return total
+
+    def cpu_s(self) -> float:
+        """Return the CPU time used so far by all server processes, also those that have ended."""
+        assert self._process is not None, "the server was not started"
+        ticks = 0
+        for pid in _process_tree(self._process.pid):
+            with suppress(OSError):  # The process has exited.
+                fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+                ticks += sum(map(int, fields[11:15]))  # Its own times, and its reaped children's.
+        return ticks / os.sysconf("SC_CLK_TCK")
 
     def _end_helper(self) -> None:
         if self._helper is not None:
