@@ -1,10 +1,11 @@
-"""Upgrade a real cluster from the released version under load, roll back, and upgrade again.
+"""Upgrade a real cluster from each released version under load, roll back, and upgrade again.
 
     python -m tests.process.rolling_upgrade
 
-The released version is extracted from git and uses this environment's libraries. The load and
-checker come from `tests.process.load`. The released client runs against the mixed cluster, the finalized
-cluster and an upgraded standalone node.
+Nodes of both versions are killed with SIGKILL, also after finalizing. A released version is
+extracted from git and uses this environment's libraries. The load and checker come from
+`tests.process.load`. The released client runs against the mixed cluster, the finalized cluster and
+an upgraded standalone node.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ import pytest
 import trio
 from rich.console import Console
 
-from chronosdb.client import ChronosError, Conflict, InvalidArgument, connect
+from chronosdb.client import ChronosError, Client, Conflict, InvalidArgument, connect
 from chronosdb.raft import LATEST_LEVEL, Options
 from tests.process.harness import NodeDied, NodeProcess
 from tests.process.load.display import workplace
@@ -35,7 +36,8 @@ from tests.proof.history import Recorder
 from tests.proof.screen import print_verdict
 from tests.tidy.repository import ROOT
 
-RELEASED: Final = "8d2c59e"
+#: The commits of versions 0.2.0 and 0.1.0.
+RELEASED: Final = ("6ebb941a", "8d2c59e")
 _SOURCE_ROOTS: Final = ("node", "raft", "wal", "sched", "client")
 _FILLERS: Final = 50
 _STEP_TIMEOUT_S: Final = 300.0
@@ -43,6 +45,12 @@ _STEP_TIMEOUT_S: Final = 300.0
 #: The command prefix that selects a version; empty for the current one.
 Version = tuple[str, ...]
 CURRENT: Final[Version] = ()
+
+
+def level_of(version: Version) -> int:
+    """Return the highest feature level that a version supports."""
+    probe = "import chronosdb.raft as r; print(int(getattr(r, 'LATEST_LEVEL', 0)))"
+    return int(subprocess.check_output([*version, sys.executable, "-c", probe]))
 
 
 def extract(revision: str, directory: Path) -> Version:
@@ -82,6 +90,7 @@ class RollingUpgrade(Load):
     def __init__(self, released: Version, directory: Path, plan: Plan, recorder: Recorder) -> None:
         super().__init__(directory, plan, recorder)
         self.cluster.wrapper = self._released = released
+        self._level = level_of(released)
 
     async def disturb(self) -> None:
         await self._expect_not_finalized()
@@ -121,10 +130,18 @@ class RollingUpgrade(Load):
             await db.update_topic(TOPIC, max_pending=10**9)
         async with self._restart("n1", CURRENT, "refused rollback", kill=True):
             await expect_refusal(self.cluster["n1"].process, self._released)
+        for name in ("n2", "n3"):
+            async with self._restart(name, CURRENT, "finalized restart", kill=True):
+                pass
         await run_released_client(self._released, self.cluster.servers)
 
     async def _expect_not_finalized(self) -> None:
         async with connect(self.cluster.servers, timeout=60) as db:
+            if self._level:
+                with suppress(Conflict):  # An old node answers that it has nothing to finalize.
+                    await db.cluster.finalize_upgrade()
+                assert (await db.cluster.upgrade_status()).feature_level == self._level
+                return
             with pytest.raises(Conflict, match=r"older version|no reachable node"):
                 await db.cluster.finalize_upgrade()
             with pytest.raises(Conflict, match="needs feature level"):
@@ -183,29 +200,58 @@ class RollingUpgrade(Load):
 
 
 async def upgrade_standalone(released: Version, directory: Path) -> None:
-    """Try the current version with finalizing turned off, roll back, then upgrade with defaults."""
+    """Try the current version with finalizing turned off, roll back, then upgrade with defaults.
+
+    Each start follows a kill, and must find every pending event, id and ack of the earlier ones.
+    """
     trial = ("--finalize-upgrade-after", "0s")
-    lives = ((released, ()), (CURRENT, trial), (released, ()), (CURRENT, ()))
+    lives = ((released, ()), (CURRENT, trial), (released, ()), (CURRENT, ()), (CURRENT, ()))
     async with NodeProcess(directory / "standalone", directory / "standalone.log") as node:
         for number, (version, options) in enumerate(lives):
             await node.kill()
             node.wrapper, node.options = version, ("--http", "off", *options)
             await node.start(_STEP_TIMEOUT_S)
             async with connect(node.address, timeout=60) as db:
-                await db.create_topic("kept")
-                assert await db.count_pending("kept") == number
-                await db.publish("kept", b"", after=86_400)
+                await _continue_life(db, number)
         await run_released_client(released, node.address)
         await node.kill()
         await expect_refusal(node, released)
 
 
+async def _continue_life(db: Client, number: int) -> None:
+    await db.create_topic("kept", partitions=4)
+    assert await db.count_pending("kept") == number
+    for earlier in range(number + 1):
+        result = await db.publish("kept", b"", message_id=f"now-{earlier}")
+        assert result.duplicate == (earlier < number)
+    with trio.fail_after(_STEP_TIMEOUT_S):
+        async with db.consume("kept", group="g", mode="shared") as events:
+            event = await anext(aiter(events))
+            assert event.message_id == f"now-{number}"
+            await event.ack()
+    assert (await db.group("kept", "g")).lag == 0
+    await db.publish("kept", b"", after=86_400)
+
+
 @click.command()
-@click.option("--released", "revision", default=RELEASED, show_default=True, help="A git commit.")
+@click.option(
+    "--released",
+    "revisions",
+    multiple=True,
+    default=RELEASED,
+    show_default=True,
+    help="A git commit. Repeatable.",
+)
 @click.option("--seed", type=int, default=1, show_default=True)
 @click.option("--rate", type=click.FloatRange(min=10), default=1000.0, show_default=True)
-def main(revision: str, seed: int, rate: float) -> None:
-    """Roll a cluster from the released version to this one and back under load; check the history."""
+def main(revisions: tuple[str, ...], seed: int, rate: float) -> None:
+    """Roll a cluster from each release to this version and back under load; check the history."""
+    sys.exit(not all(_upgrade_from(revision, seed, rate) for revision in revisions))
+
+
+def _upgrade_from(revision: str, seed: int, rate: float) -> bool:
+    """Run the whole test from one release, and return whether every guarantee was kept."""
+    click.echo(f"upgrading from {revision}")
     with workplace("chronos-upgrade-") as place:
         released = extract(revision, place.path / "released")
         trio.run(upgrade_standalone, released, place.path)
@@ -214,7 +260,7 @@ def main(revision: str, seed: int, rate: float) -> None:
         print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)
         place.keep = not result.kept
     click.echo(result.summary())
-    sys.exit(not result.kept)
+    return result.kept
 
 
 if __name__ == "__main__":
