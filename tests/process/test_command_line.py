@@ -27,7 +27,8 @@ async def test_basic_commands_work_end_to_end(start_node: StartNode, tmp_path: P
     one = await chronos("--json", "publish", "orders", "hello", "--id", "first", node=node)
     assert json.loads(one.out)["duplicate"] is False
     again = await chronos("--json", "publish", "orders", "hello", "--id", "first", node=node)
-    assert json.loads(again.out) == {**json.loads(one.out), "duplicate": True, "state": "fired"}
+    duplicate = {"duplicate": True, "state": "fired", "schedule_ts": None}
+    assert json.loads(again.out) == json.loads(one.out) | duplicate
 
     lines = [{"id": f"line-{n}", "payload": f"payload {n}", "after": "100ms"} for n in range(20)]
     text = "".join(json.dumps(line) + "\n" for line in lines)

@@ -166,7 +166,7 @@ def test_a_cancel_without_a_key_finds_an_id_under_every_key(chronos) -> None:
 
 
 @pytest.mark.parametrize(
-    ("words", "advice"), [("-", "--file -"), ("p --at 20300105", "1970"), ("p --dry-run", "--file")]
+    ("words", "advice"), [("p --at 20300105", "1970"), ("p --dry-run", "--file")]
 )
 def test_a_likely_mistake_publishes_nothing(chronos, words, advice) -> None:
     assert advice in chronos(f"publish A {words}", code=Exit.USAGE).err

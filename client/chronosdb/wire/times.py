@@ -100,7 +100,7 @@ def parse_time_ms(
     text = " ".join(value.split())
     if number := _NUMBER.fullmatch(text):
         whole, has_fraction = int(number[1]), bool(int(number[2] or 0))
-        if has_fraction and not whole:  # A spreadsheet stores 09:00 as 0.375.
+        if has_fraction and whole in {0, 1}:  # A spreadsheet stores 09:00 as 0.375.
             raise _invalid(text, "as epoch milliseconds, it would mean 1970-01-01")
         return _plausible(whole, bound=bound) + has_fraction
     if match := _TIME.fullmatch(text):
@@ -123,7 +123,7 @@ def _plausible(number: int, *, bound: bool) -> int:
     if is_compact_date(number):
         digits = str(number).ljust(14, "0")
         example = re.sub(r"(....)(..)(..)(..)(..)(..).*", r"\1-\2-\3T\4:\5:\6Z", digits)
-    elif too_late or 0 < abs(number) < NEAR_EPOCH_MS:
+    elif too_late or (abs(number) < NEAR_EPOCH_MS and number not in {0, 1}):
         example = _EXAMPLE
     else:
         return number

@@ -10,7 +10,6 @@ from typing import Any, cast
 import anyio
 
 from chronosdb.client import Client, PublishResult, StoredEvent, TopicInfo
-from chronosdb.client.publishing.new_event import new_event
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound
 from chronosdb.wire.event import Event
 from chronosdb.wire.limits import MAX_CREDITS
@@ -82,20 +81,6 @@ class FakeBroker:
             raise NotFound(f'there is no topic "{name}"')
         return self.topics_by_name[name]
 
-    async def publish(
-        self,
-        topic: str,
-        payload: bytes,
-        *,
-        message_id: str | None = None,
-        acks: str | None = None,
-        replace: bool = False,
-        **facts: Any,
-    ) -> PublishResult:
-        name = message_id or f"made-{len(self.stored)}"
-        event = new_event(payload, message_id=name, now_ms=lambda: NOW_MS, **facts)
-        return (await self.publish_many(topic, [event], acks=acks, replace=replace))[0]
-
     async def publish_many(
         self, topic: str, events: Sequence[Event], *, acks: str | None = None, replace: bool = False
     ) -> list[PublishResult]:
@@ -107,7 +92,10 @@ class FakeBroker:
             known = self.stored.get(event.message_id or "")
             if known is not None and known.payload != event.payload:
                 raise Conflict(f'message id "{event.message_id}" is taken by other content')
-        return [self._store(event) for event in events]
+        return [
+            self._store(event.named(event.message_id or f"made-{len(self.stored)}"))
+            for event in events
+        ]
 
     def _store(self, event: Event) -> PublishResult:
         assert event.message_id is not None

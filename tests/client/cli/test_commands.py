@@ -12,6 +12,7 @@ import pytest
 
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
+from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire.errors import ConnectionLost, Overloaded
 from tests.client.cli.fake_broker import NOW_MS, FakeBroker, refusing
 
@@ -89,9 +90,8 @@ def test_publish_one_event(chronos: Run, broker: FakeBroker, printed: Callable[[
     options = ["--id", "pay-42", "--key", "u7", "--meta", "a=1", "--meta", "b=x=y"]
     time = ["--at", "2030-01-01T00:00:00Z"]
     assert chronos("publish", "orders", "hello", *options, *time, "--json") is Exit.OK
-    assert printed() == [
-        {"message_id": "pay-42", "partition": 0, "offset": 0, "duplicate": False, "state": None}
-    ]
+    result = {"message_id": "pay-42", "partition": 0, "offset": 0, "duplicate": False}
+    assert printed() == [result | {"state": None, "schedule_ts": 1_893_456_000_000}]
     event = broker.published[0]
     assert (event.payload, event.key, event.meta) == (b"hello", b"u7", {"a": "1", "b": "x=y"})
     assert event.schedule_ts == 1_893_456_000_000
@@ -125,17 +125,37 @@ def test_publish_expiry_options(chronos: Run, broker: FakeBroker) -> None:
     )
 
 
-def test_publish_after_is_relative_to_now(chronos: Run, broker: FakeBroker) -> None:
-    chronos("publish", "orders", "x", "--after", "1.5s")
-    assert broker.published[0].schedule_ts == NOW_MS + 1500
+def test_publish_after_is_relative_to_now(chronos: Run, broker: FakeBroker, printed) -> None:
+    before_ms = Seams().now_ms()
+    chronos("publish", "orders", "x", "--after", "1.5s", "--json")
+    [event], [answer] = broker.published, printed()
+    assert event.relative
+    assert before_ms <= event.schedule_ts - 1500 <= Seams().now_ms()
+    assert answer["schedule_ts"] == event.schedule_ts
+
+
+@pytest.mark.parametrize(
+    ("words", "stored", "warning"),
+    [
+        (["-"], (b"-", None), "--file -"),
+        (["x", "--at", "1"], (b"x", 1), ""),
+        (["x", "--at", "60"], (b"x", 60), "due at once"),
+    ],
+)
+def test_publish_stores_doubtful_input(chronos: Run, broker, capsys, *, words, stored, warning):
+    assert chronos("publish", "orders", *words) is Exit.OK
+    assert [(event.payload, event.schedule_ts) for event in broker.published] == [stored]
+    out, err = capsys.readouterr()
+    assert out.endswith("(now)\n")
+    assert warning in err if warning else not err
 
 
 def test_publish_reports_a_duplicate(chronos: Run, capsys: pytest.CaptureFixture[str]) -> None:
     for _ in range(2):
-        assert chronos("publish", "orders", "x", "--id", "a") is Exit.OK
+        assert chronos("publish", "orders", "x", "--id", "a", "--at", "2100-01-01Z") is Exit.OK
     first, second = capsys.readouterr().out.splitlines()
-    assert first == "a  partition 0  offset 0"
-    assert second == f"{first}  (duplicate: already stored)"
+    assert first == "a  partition 0  offset 0  due 2100-01-01T00:00:00.000Z"
+    assert second == "a  partition 0  offset 0  (duplicate: already stored)"
 
 
 def test_a_non_utf8_payload_is_preserved(chronos: Run, broker: FakeBroker) -> None:

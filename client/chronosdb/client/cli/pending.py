@@ -17,7 +17,7 @@ from chronosdb.client.cli.get import event_as_json
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.time_options import (
     cli_bound,
-    cli_time,
+    cli_due,
     tz_option,
 )
 from chronosdb.client.cli.values import bytes_text, format_time, parsed_by
@@ -157,7 +157,7 @@ def cancel(
 @click.option(
     "--at",
     "at_ms",
-    callback=parsed_by(cli_time),
+    callback=parsed_by(cli_due),
     metavar="TIME",
     help="New due time: ISO-8601 with a zone, or epoch ms.",
 )

@@ -15,12 +15,18 @@ from chronosdb.client.arguments import ACKS
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.importing.command import check_file, publish_file
 from chronosdb.client.cli.importing.event_file import EventFile
-from chronosdb.client.cli.time_options import cli_time, current_zone, tz_option
+from chronosdb.client.cli.importing.options import ReadOptions
+from chronosdb.client.cli.time_options import cli_due, cli_time, current_zone, tz_option
 from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
+from chronosdb.client.publishing.new_event import new_event
+from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire.text import quoted
-from chronosdb.wire.times import is_now, parse_delay_ms
+from chronosdb.wire.times import format_time, is_now, parse_delay_ms
 
-_FILE_OPTIONS: Final = ("dry_run", "encoding", "columns", "import_id")
+_FILE_OPTIONS: Final = (
+    *("dry_run", "encoding", "columns", "import_id"),
+    *("dialect", "rest_as_payload", "empty_due"),
+)
 _EVENT_OPTIONS: Final = (
     *("payload", "at_ms", "after_ms", "expires_at_ms", "expires_after_ms"),
     *("message_id", "key", "meta"),
@@ -46,7 +52,7 @@ a pipe is published as it arrives.
 
 def _parse_due(text: str) -> int | str:
     """Parse --at. "now" is left to the node's clock, so that a repeated command is a duplicate."""
-    return text if is_now(text) else cli_time(text)
+    return text if is_now(text) else cli_due(text)
 
 
 def _parse_encoding(name: str) -> str:
@@ -147,7 +153,25 @@ def _parse_import_id(text: str) -> str:
     metavar="TITLE=FIELD",
     multiple=True,
     callback=parsed_by(parse_header),
-    help="Read a CSV column as this field, or ignore it if FIELD is empty. Repeatable.",
+    help="Read a column or JSON field as this field, or ignore it if FIELD is empty. Repeatable.",
+)
+@click.option(
+    "--rest-as-payload",
+    is_flag=True,
+    help="Make a JSON payload of the columns other than id, key, times and headers.",
+)
+@click.option(
+    "--dialect",
+    type=click.Choice(["csv", "json", "copy"]),
+    help="Say whether --file has the backslash escapes of PostgreSQL's COPY text format, or is"
+    " plain CSV or JSON.  [default: plain, but report backslashes that could be COPY's]",
+)
+@click.option(
+    "--empty-due",
+    type=click.Choice(["error", "now"]),
+    default="error",
+    show_default=True,
+    help="Whether a null or empty due time in --file is an error or means now.",
 )
 @click.option(
     "--import-id",
@@ -167,6 +191,9 @@ def publish(
     dry_run: bool,
     encoding: str | None,
     columns: tuple[tuple[str, str], ...],
+    rest_as_payload: bool,
+    dialect: str | None,
+    empty_due: str,
     import_id: str | None,
     acks: str | None,
     replace: bool,
@@ -183,7 +210,16 @@ def publish(
         raise click.UsageError(
             f"--file cannot be combined with {names}; set these values in each line of the file."
         )
-    file = EventFile(source, encoding=encoding, renames=dict(columns), zone=current_zone())
+    options = ReadOptions(
+        topic=topic,
+        encoding=encoding,
+        renames=dict(columns),
+        zone=current_zone(),
+        dialect=dialect,
+        rest_as_payload=rest_as_payload,
+        empty_is_now=empty_due == "now",
+    )
+    file = EventFile(source, options)
     skip = on_error == "skip"
     if dry_run:
         check_file(app, topic, file, skip=skip)
@@ -200,14 +236,14 @@ def _given(names: Sequence[str]) -> str:
 
 
 def _check_payload(app: App, payload: str | None) -> None:
-    """Catch a PAYLOAD that was meant for --file. A path can be a real payload, so it only warns."""
+    """Catch a PAYLOAD that was meant for --file. It could be a real one, so this only warns."""
     if payload is None:
         raise click.UsageError(
             "Nothing to publish: pass a PAYLOAD or --file FILE (--file - reads stdin)."
         )
     if payload == "-":
-        raise click.UsageError('PAYLOAD cannot be "-"; to read events from stdin, pass --file -.')
-    if os.path.isfile(payload):  # noqa: PTH113 - Path.is_file raises for a long name
+        app.output.note('warning: the payload is the text "-"; to read stdin, pass --file -')
+    elif os.path.isfile(payload):  # noqa: PTH113 - Path.is_file raises for a long name
         app.output.note(
             f"warning: the payload is the text {quoted(payload)}, not the content of that file;"
             " to publish the events in a file, use --file"
@@ -236,9 +272,9 @@ def _publish_one(
     if expires_at_ms is not None and expires_after_ms is not None:
         raise click.UsageError("--expires-at and --expires-after cannot be combined.")
 
-    async def send(db: Client) -> PublishResult:
-        return await db.publish(
-            topic,
+    async def send(db: Client) -> tuple[PublishResult, int]:
+        now_ms = Seams().now_ms()
+        event = new_event(
             os.fsencode(payload),
             message_id=message_id,
             key=None if key is None else os.fsencode(key),
@@ -247,18 +283,24 @@ def _publish_one(
             after=_seconds(after_ms),
             expires_at=expires_at_ms,
             expires_after=_seconds(expires_after_ms),
-            acks=acks,
-            replace=replace,
+            now_ms=lambda: now_ms,
         )
+        [result] = await db.publish_many(topic, [event], acks=acks, replace=replace)
+        return result, now_ms if event.schedule_ts is None else event.schedule_ts
 
-    result = app.run(send)
+    _show(app, *app.run(send))
+
+
+def _show(app: App, result: PublishResult, due_ms: int) -> None:
+    """Print the result of a publish. A duplicate keeps the original's due time, unknown here."""
     if app.json:
-        app.output.json(struct_json(result))
+        app.output.json(struct_json(result) | {"schedule_ts": None if result.duplicate else due_ms})
         return
     state = f", {result.state}" if result.state else ""
-    duplicate = f"  (duplicate: already stored{state})" if result.duplicate else ""
+    due = f"due {format_time(due_ms)}{' (now)' if due_ms <= Seams().now_ms() else ''}"
     place = f"partition {result.partition}  offset {result.offset}"
-    app.output.text([f"{result.message_id}  {place}{duplicate}"])
+    outcome = f"(duplicate: already stored{state})" if result.duplicate else due
+    app.output.text([f"{result.message_id}  {place}  {outcome}"])
 
 
 def _seconds(ms: int | None) -> float | None:

@@ -14,6 +14,12 @@ from chronosdb.wire.times import MissingZone, parse_time_ms
 from chronosdb.wire.zones import parse_zone
 
 _ZONE_KEY: Final = "chronosdb.zone"
+#: Due times that order events which are all due at once. A spreadsheet's dates are larger numbers.
+LONG_AGO: Final = range(2, 10_000)
+LONG_AGO_WARNING: Final = (
+    "a small number is read as epoch milliseconds in 1970, so the event is due at once;"
+    ' for a delay, use "after"'
+)
 
 
 def remember_zone(text: str) -> str:
@@ -45,6 +51,14 @@ def cli_time(text: str, *, bound: bool = False) -> int:
         return parse_time_ms(text, zone=current_zone(), now_ms=Seams().now_ms(), bound=bound)
     except MissingZone as error:
         raise MissingZone(f"{error}, or pass --tz with a zone such as Europe/Berlin") from None
+
+
+def cli_due(text: str) -> int:
+    """Parse a due time, which may also be a small number for "long ago"."""
+    if text.isascii() and text.isdigit() and len(text) < 10 and int(text) in LONG_AGO:
+        click.echo(f"warning: {LONG_AGO_WARNING}", err=True)
+        return int(text)
+    return cli_time(text)
 
 
 def cli_bound(text: str) -> int:

@@ -102,7 +102,7 @@ def test_only_an_absolute_time_is_part_of_the_event_identity() -> None:
         (b'{"payload": "", "expires_at": 1893834000}', '"expires_at": .*seconds'),
         (b'{"payload": "", "at": "2030-01-05 09.30Z"}', '"at": .*colons'),
         (b'{"payload": "", "id": "a", "message_id": "b"}', 'both "id" and "message_id"'),
-        (b'{"payload": "", "message_id": "a", "schedule_ts": 0, "due": 1}', "unknown field `due`"),
+        (b'{"payload": "", "message_id": "a", "due": 1}', "unknown field `due`"),
         (b'{"payload": "", "state": "unknown"}', "may have been cancelled"),
         (b'{"payload": "", "state": "canceled"}', "state"),
         (b'{"payload": "a", "payload_b64": "YQ=="}', 'has both "payload" and "payload_b64"'),

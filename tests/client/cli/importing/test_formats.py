@@ -14,6 +14,7 @@ from hypothesis import strategies as st
 
 from chronosdb.client.cli.importing.fields import parse_event
 from chronosdb.client.cli.importing.formats import read_records
+from chronosdb.client.cli.importing.options import ReadOptions
 from chronosdb.client.cli.importing.text import UnreadableInput
 from chronosdb.wire.event import Event
 
@@ -40,7 +41,7 @@ SAVED = {
 def read(data: bytes, step: int = 4096, **options) -> list[Event | None]:
     chunks = (data[at : at + step] for at in range(0, len(data), step))
     events = []
-    for record in chain.from_iterable(read_records(chunks, **options)):
+    for record in chain.from_iterable(read_records(chunks, ReadOptions(**options))):
         try:
             if isinstance(record.content, ValueError):
                 raise record.content

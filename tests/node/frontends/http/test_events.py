@@ -1,11 +1,16 @@
 """Publishing, finding, listing, changing and replaying events over HTTP."""
 
+import json
 from base64 import b64encode
 from urllib.parse import quote
 
 import pytest
 import trio
 
+from chronosdb.client import Event
+from chronosdb.client.cli.importing.fields import parse_event
+from chronosdb.client.cli.importing.formats import read_records
+from chronosdb.client.cli.importing.options import ReadOptions
 from chronosdb.node.api.access import ANONYMOUS
 from chronosdb.node.frontends.http import call
 from chronosdb.wire import Row, encode_batch, partition_for
@@ -196,3 +201,25 @@ async def test_ids_and_keys_are_read_as_in_an_event_file(autojump_clock):
             assert (stored["message_id"], again["duplicate"]) == (str(number), True)
             assert await api.get("/topics/t/count", key=f"00{number}") == {"count": 0}
             assert (await api.post("/topics/t/cancel", key=number))["count"] == 1
+
+
+async def test_the_answer_to_a_publish_has_the_due_time(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        for name, time in enumerate(({"at": LATER}, {"after": 600}, {"at": None})):
+            answer = await api.post(EVENTS, id=name, payload="", **time)
+            assert answer["schedule_ts"] == (await api.get(f"{EVENTS}/{name}"))["schedule_ts"]
+        assert (await api.post(EVENTS, id=1, payload="", after=600))["schedule_ts"] is None
+
+
+async def test_a_listing_can_be_imported(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        content = {
+            "key_base64": "/w==",
+            "payload_base64": "/g==",
+            "meta": {"b": {"base64": "AA=="}},
+        }
+        await api.post(EVENTS, id="a", at=LATER, **content)
+        [[record]] = filter(None, read_records(iter([json.dumps(await api.get(EVENTS)).encode()])))
+    assert parse_event(record.content, 0, ReadOptions(warn=pytest.fail)) == Event(
+        payload=b"\xfe", key=b"\xff", meta={"b": b"\0"}, message_id="a", schedule_ts=LATER
+    )

@@ -30,6 +30,8 @@ class Checker:
         self.events = 0
         self.invalid = 0
         self.cancelled = 0
+        #: The events without a due time, or with one that has passed.
+        self.due_now = 0
         #: The earliest and the latest due time; empty if no event has one.
         self.due_range_ms: tuple[int, ...] = ()
 
@@ -56,6 +58,8 @@ class Checker:
         self.invalid += len(batch.invalid)
         self.cancelled += batch.cancelled
         dues = [event.schedule_ts for _, event in batch.events if event.schedule_ts is not None]
+        now_ms = Seams().now_ms()
+        self.due_now += len(batch.events) - sum(due_ms > now_ms for due_ms in dues)
         if dues:
             dues += self.due_range_ms
             self.due_range_ms = (min(dues), max(dues))

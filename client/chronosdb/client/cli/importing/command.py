@@ -25,11 +25,14 @@ def check_file(app: App, topic: str, file: EventFile, *, skip: bool) -> None:
     anyio.run(checker.check, file, backend="trio")
     if app.json:
         counts = {"skipped": checker.invalid, "cancelled": checker.cancelled}
+        counts["due_now"] = checker.due_now
         app.output.json({"topic": topic, "dry_run": True, "events": checker.events, **counts})
     else:
         text = f"would publish {counted(checker.events, 'event')} to {topic}"
         if checker.due_range_ms:
             text += f", with due times from {' to '.join(map(format_time, checker.due_range_ms))}"
+        if checker.due_now:
+            text += f"; {checker.due_now:,} would be due now"
         app.output.text([text + _left_out(checker.cancelled)])
     if checker.invalid:
         raise Failure(

@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import datetime as dt
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterator, Mapping
-from dataclasses import dataclass, field
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field, replace
 from io import BufferedIOBase
 from typing import Final
 
@@ -15,6 +14,7 @@ import anyio.to_thread
 from chronosdb.client.cli.exits import Failure
 from chronosdb.client.cli.importing.fields import parse_event
 from chronosdb.client.cli.importing.formats import read_records
+from chronosdb.client.cli.importing.options import ReadOptions
 from chronosdb.client.cli.importing.text import Record, UnreadableInput
 from chronosdb.client.cli.output import Advance, Output
 from chronosdb.client.runtime.seams import Seams
@@ -22,6 +22,7 @@ from chronosdb.wire.event import Event
 
 #: Bytes per read. The events of one read are published together.
 _CHUNK_BYTES: Final = 512 * 1024
+_MAX_WARNINGS: Final = 20
 
 
 @dataclass(slots=True)
@@ -38,18 +39,12 @@ class Batch:
 class EventFile:
     """A source of events. A regular file can be read repeatedly, and a pipe only once."""
 
-    def __init__(
-        self,
-        source: BufferedIOBase,
-        *,
-        encoding: str | None,
-        renames: Mapping[str, str],
-        zone: dt.tzinfo | None,
-    ) -> None:
+    def __init__(self, source: BufferedIOBase, options: ReadOptions) -> None:
         self._source = source
-        self._encoding = encoding
-        self._renames = renames
-        self._zone = zone
+        self._options = replace(options, warn=self._warn)
+        #: Each warning is shown once, also if the file is read again.
+        self._warnings: list[str] = []
+        self._shown = 0
         self._now_ms = Seams().now_ms
         #: The size of a regular file in bytes; None for a pipe or terminal.
         self.size = _regular_size(source)
@@ -66,11 +61,18 @@ class EventFile:
         if self.size is not None:
             self._source.seek(self._start)
         with output.progress(title, self.size) as advance:
-            records = read_records(self._chunks(advance), self._encoding, self._renames)
+            records = read_records(self._chunks(advance), self._options)
             while batch := await anyio.to_thread.run_sync(
                 self._next_batch, records, abandon_on_cancel=True
             ):
+                for warning in self._warnings[self._shown :]:
+                    output.note(f"warning: {warning}")
+                self._shown = len(self._warnings)
                 await handle(batch)
+
+    def _warn(self, message: str) -> None:
+        if len(self._warnings) < _MAX_WARNINGS and message not in self._warnings:
+            self._warnings.append(message)
 
     def _chunks(self, advance: Advance) -> Iterator[bytes]:
         while chunk := self._source.read1(_CHUNK_BYTES):
@@ -100,7 +102,7 @@ class EventFile:
     def _parse(self, record: Record, now_ms: int) -> Event | None:
         if isinstance(record.content, ValueError):
             raise record.content
-        return parse_event(record.content, now_ms, self._zone)
+        return parse_event(record.content, now_ms, self._options)
 
 
 def _regular_size(source: BufferedIOBase) -> int | None:

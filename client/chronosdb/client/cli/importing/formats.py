@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain
 from typing import Final, TypeAlias
 
 from chronosdb.client.cli.importing.csv_records import csv_records, parse_header
-from chronosdb.client.cli.importing.json_records import array_records, line_records
+from chronosdb.client.cli.importing.json_records import array_records, json_events, line_records
+from chronosdb.client.cli.importing.options import DEFAULTS, ReadOptions
 from chronosdb.client.cli.importing.text import Record, UnreadableInput, decode, split_lines
 from chronosdb.wire.text import quoted
 
@@ -22,21 +23,22 @@ _ARRAY: Final = re.compile(r'\s*(\[\s*[{\]]|\{[ \t]*[\r\n]\s*")')
 
 
 def read_records(
-    chunks: Iterator[bytes], encoding: str | None = None, renames: Mapping[str, str] | None = None
+    chunks: Iterator[bytes], options: ReadOptions = DEFAULTS
 ) -> Iterator[list[Record]]:
     """Yield the records of JSON lines, a JSON array or CSV, in batches as the input arrives.
-
-    `renames` maps the titles of CSV columns to field names, or to "" to ignore a column.
 
     Raises:
         UnreadableInput: the format is unknown, or the rest of the input cannot be read.
     """
-    texts = decode(chunks, encoding)
+    texts = decode(chunks, options.encoding)
     seen: list[str] = []
-    reader = _detect(_head(texts, seen), renames or {})
-    if renames and reader in {line_records, array_records}:
-        raise UnreadableInput("--column applies only to CSV, but the input is JSON")
-    yield from reader(chain(seen, texts))
+    reader = _detect(_head(texts, seen), options)
+    is_json = reader in {line_records, array_records}
+    if options.dialect == ("csv" if is_json else "json") and "".join(seen).strip():
+        found = "JSON" if is_json else "a table"
+        raise UnreadableInput(f"the input is {found}, but --dialect is {options.dialect}")
+    records = reader(chain(seen, texts))
+    yield from json_events(records, options) if is_json else records
 
 
 def _head(texts: Iterator[str], seen: list[str]) -> Iterator[str]:
@@ -48,7 +50,7 @@ def _head(texts: Iterator[str], seen: list[str]) -> Iterator[str]:
         room -= len(text)
 
 
-def _detect(head: Iterator[str], renames: Mapping[str, str]) -> _Reader:
+def _detect(head: Iterator[str], options: ReadOptions) -> _Reader:
     """Choose the reader in one pass, consuming no more of `head` than is needed."""
     start = _two_characters(head)
     if _ARRAY.match(start):
@@ -61,13 +63,18 @@ def _detect(head: Iterator[str], renames: Mapping[str, str]) -> _Reader:
             return line_records
         if line.startswith("```"):
             raise UnreadableInput(f"line {number}: remove the Markdown code fence")
-        if header := parse_header(line, renames):
+        if header := parse_header(line, options):
             return partial(csv_records, header=header, header_line=number)
         first_line = first_line or line.strip()
+    wanted = (
+        "a due time; name that column with --column TITLE=at, or pass --empty-due now"
+        if options.rest_as_payload
+        else 'a "payload" column; add a header such as id,at,payload, name the column with'
+        " --column TITLE=payload, or pass --rest-as-payload"
+    )
     raise UnreadableInput(
         f"the input starts with {quoted(first_line)} and has neither JSON objects"
-        ' nor a CSV header with a "payload" column; add a header such as id,at,payload, or name'
-        " the column with --column TITLE=payload"
+        f" nor a CSV header with {wanted}"
     )
 
 

@@ -6,6 +6,9 @@ import re
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from chronosdb.client.cli.importing.copy_text import COPY_ADVICE, may_be_escaped_json, unescaped
+from chronosdb.client.cli.importing.fields import parse_page, reshaped
+from chronosdb.client.cli.importing.options import ReadOptions
 from chronosdb.client.cli.importing.text import (
     MAX_RECORD_CHARS,
     Record,
@@ -19,6 +22,49 @@ from chronosdb.wire.text import quoted
 _BETWEEN: Final = re.compile(r"[^\s,]")
 _IN_OBJECT: Final = re.compile(r'[{}"]')
 _IN_STRING: Final = re.compile(r'[\\"]')
+_PAGE: Final = re.compile(r'\{\s*"(?:events|dead_letters)"\s*:\s*\[')
+
+
+def json_events(batches: Iterable[list[Record]], options: ReadOptions) -> Iterator[list[Record]]:
+    """Replace each page of the HTTP API by its events, and apply the options to all objects."""
+    number, is_cut = 0, False
+    for batch in batches:
+        records = []
+        for written in batch:
+            text = str(written.content)
+            record = _without_copy(written, text, options) if "\\" in text else written
+            if not _PAGE.match(text) or (page := parse_page(str(record.content))) is None:
+                if (own := record.number) <= number:
+                    record = record._replace(item=(own := number + 1))
+                number = own
+                records.append(record)
+                continue
+            is_cut = page.next is not None
+            for event in (*page.events, *page.dead_letters):
+                number += 1
+                records.append(Record(record.line, bytes(event).decode(), number))
+        if options.renames or options.rest_as_payload:
+            records = [_reshaped(record, options) for record in records]
+        yield records
+    if is_cut:
+        options.warn('the listing is incomplete: fetch and import the page that "next" names')
+        yield []
+
+
+def _without_copy(record: Record, text: str, options: ReadOptions) -> Record:
+    """Undo the escapes that COPY adds to `row_to_json`, or warn that a line may have them."""
+    if options.dialect == "copy":
+        return record._replace(content=unescaped(text) or "")
+    if options.dialect is None and may_be_escaped_json(text):
+        options.warn(f"a line has only doubled backslashes; {COPY_ADVICE}, or else --dialect json")
+    return record
+
+
+def _reshaped(record: Record, options: ReadOptions) -> Record:
+    try:
+        return record._replace(content=reshaped(str(record.content), options))
+    except ValueError as error:
+        return record._replace(content=ValueError(str(error)))
 
 
 def line_records(texts: Iterable[str]) -> Iterator[list[Record]]:

@@ -78,6 +78,7 @@ class Published(Output):
     offset: int
     duplicate: bool
     state: str | None
+    schedule_ts: int | None
 
 
 class PublishedBatch(Output):
@@ -152,7 +153,8 @@ async def _store(
     for index, row in enumerate(rows):
         routed[partition_for(row.key or None, row.message_id, count)].append(index)
     results: dict[int, Published] = {}
-    acks = check_acks(options.acks)
+    acks, now_ms = check_acks(options.acks), call.now_ms()
+    dues = [now_ms if row.due_ms == NOW else row.due_ms for row in rows]
 
     async def store(partition: int) -> None:
         for indices in _batches(rows, routed[partition]):
@@ -162,8 +164,9 @@ async def _store(
             batch = encode_batch([rows[i] for i in indices])
             done = await call.retry(send, topic, partition, batch, acks=acks, partitions=count)
             for n, i in enumerate(indices):
+                due = None if done.duplicates[n] else dues[i]
                 placement = done.offsets[n], done.duplicates[n], done.states[n]
-                results[i] = Published(rows[i].message_id.decode(), partition, *placement)
+                results[i] = Published(rows[i].message_id.decode(), partition, *placement, due)
 
     try:
         await each(routed, store)
