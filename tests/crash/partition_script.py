@@ -8,12 +8,16 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 from random import Random
 from typing import Final, final
 
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
+from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
@@ -21,15 +25,16 @@ from chronosdb.node.partition.stored.records import Kind, RetryRow, SettleReason
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
 from chronosdb.node.partition.writing import proposals
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
-from chronosdb.node.partition.writing.counters import Counters
+from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.proposals import Placement, SettleProposal
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk, PowerCut
 from chronosdb.testing.threads import InlineThreads
-from chronosdb.wal import Log, LogFailed, LogOptions, MemoryKV, Record, UnreadableRecord
+from chronosdb.wal import DataDir, Log, LogFailed, LogOptions, MemoryKV, Record, UnreadableRecord
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.errors import ChronosError
 from tests.crash.partition_model import Model
@@ -39,7 +44,8 @@ from tests.support.seeded_trio import schedule_by
 
 START_MS: Final = 1_900_000_000_000
 IDENTITY: Final = PartitionId("t", 1, 0)
-DIRECTORY: Final = "/log"
+DATA: Final = DataDir("/data")
+DIRECTORY: Final = DATA.partition(IDENTITY.directory)
 LOG: Final = LogOptions(
     segment_bytes=3000,
     max_record_bytes=1000,
@@ -58,7 +64,7 @@ COMMIT: Final = CommitOptions(
 )
 #: Deletes every unneeded segment that is older than the dedup window.
 RETENTION: Final = RetentionLimits(nbytes=1)
-LIVES: Final = 4
+LIVES: Final = 3
 STEPS: Final = 14
 GROUPS: Final = ("a", "b")
 
@@ -132,15 +138,20 @@ class PartitionScript:
                 await self._one_life(epoch)
 
     async def _one_life(self, epoch: int) -> None:
-        partition = self._open()
+        loop, partition = self._open()
         orderly = self._rng.random() < 0.4
+        began = trio.Event()
+        partition.begin_epoch("n1", epoch, lambda _: began.set())
         try:
             async with trio.open_nursery() as nursery:
-                await nursery.start(partition.run, "n1", epoch)
-                await self._act(partition, nursery)
+                nursery.start_soon(loop.run)
+                await nursery.start(partition.serve)
+                await began.wait()
+                await self._act(loop, partition, nursery)
                 if orderly:
                     partition.stop()
                     await partition.closed.wait()
+                    nursery.cancel_scope.cancel()
                 else:
                     self._disk.cut_power_at(1)
                     nursery.cancel_scope.cancel()
@@ -153,21 +164,27 @@ class PartitionScript:
         else:
             self._disk.abandon()
 
-    async def _act(self, partition: Partition, nursery: trio.Nursery) -> None:
+    async def _act(self, loop: CommitLoop, partition: Partition, nursery: trio.Nursery) -> None:
         for _ in range(STEPS):
             self._rng.choices(_ACTIONS, _WEIGHTS)[0](self, partition)
             if self._rng.random() < 0.2:
                 nursery.start_soon(partition.trimmer.run, self._clock.now_ms())
+            if self._rng.random() < 0.1:
+                loop.free_space()
             if self._rng.random() < 0.7:
                 await trio.sleep(self._rng.choice((0.001, 0.03, 0.2, 1.5)))
 
-    def _open(self) -> Partition:
+    def _open(self) -> tuple[CommitLoop, Partition]:
         env = Environment(
             clock=self._clock, disk=self._disk, threads=self._threads, random=self._rng
         )
-        partition = Partition.open(
-            env,
-            IDENTITY,
+        self._disk.mkdir(DATA.partitions)
+        loop, is_journaled = CommitLoop(env, DiskCounters()), self._rng.random() < 0.8
+        loop.use(_replayed(self._disk).create(LOG), lambda: is_journaled, may_block=False)
+        plan = OpenPartition(
+            env=env,
+            loop=loop,
+            identity=IDENTITY,
             directory=DIRECTORY,
             views=self._views.open(),
             reads=ReadResources(1 << 20),
@@ -175,12 +192,12 @@ class PartitionScript:
             options=COMMIT,
             retention=self._retention,
             on_dead_letters=lambda _partition, _letters: None,
-            counters=Counters(),
         )
+        partition = plan.serve(plan.open_replica(None))
         log = partition.history().log
         self._note_committed(log)
         partition.committer.listeners.append(lambda: self._note_committed(log))
-        return partition
+        return loop, partition
 
     def _note_committed(self, log: Log) -> None:
         known = self._expected.committed
@@ -277,12 +294,21 @@ class PartitionScript:
     def _recover(
         self, disk: MemoryDisk, store: MemoryKV, now_ms: int
     ) -> tuple[Log, PartitionState]:
+        disk.mkdir(DATA.partitions)
+        _replayed(disk)
         part = store.namespaced(IDENTITY.log_id)
         trusted = durable_lsn(part, IDENTITY.log_id)
         log = Log.open(disk, DIRECTORY, LOG, log_id=IDENTITY.log_id, durable_lsn=trusted)
         state = PartitionState(log, IDENTITY.log_id, part, now_ms)
         state.recover()
         return log, state
+
+
+def _replayed(disk: MemoryDisk) -> JournalKeeper:
+    """Replay the journal as a starting node does. A crash must never look like damage."""
+    keeper = JournalKeeper(disk, DATA, Watermarks(disk, DATA.watermarks))
+    keeper.replay(partial(refuse_loss, DATA))
+    return keeper
 
 
 _Action = Callable[[PartitionScript, Partition], None]

@@ -11,7 +11,7 @@ from typing import Final
 import trio
 
 from chronosdb.client import ChronosError, Event
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.signal import Signal
 from tests.process.cluster_nodes import Cluster
 from tests.process.keys import key_of
 from tests.process.mixed_faults import HEALED_MS, folder_bytes, resident_bytes

@@ -17,7 +17,16 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import Cursor
-from chronosdb.wal import CorruptRecord, DataDir, Disk, Log, LogOptions, Record, verify
+from chronosdb.wal import (
+    CorruptRecord,
+    DataDir,
+    Disk,
+    Log,
+    LogOptions,
+    Record,
+    verify,
+    with_journal,
+)
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import EXPIRES, RELATIVE
 from chronosdb.wire.letters import FailureInfo, split_failure_info
@@ -46,7 +55,7 @@ def dump(
 
 def dump_log(recorder: Recorder, disk: Disk, directory: str, topic: str, partition: int) -> None:
     """Record one log as "log" observations. The log must have no writer."""
-    for line in _lines(disk, directory):
+    for line in _lines(with_journal(disk), directory):
         recorder.saw("log", {"topic": topic, "partition": partition, **line})
 
 

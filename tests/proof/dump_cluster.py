@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from chronosdb.node.commands.log import find_logs
 from chronosdb.raft import ClusterView, TopicInfo
-from chronosdb.wal import CorruptRecord, DataDir, Disk, Log, LogOptions, Record
+from chronosdb.wal import CorruptRecord, DataDir, Disk, Log, LogOptions, Record, with_journal
 from tests.proof.dump import dump_log
 from tests.proof.history import Recorder
 from tests.proof.metadata_view import metadata_view
@@ -35,6 +35,7 @@ def dump_cluster(recorder: Recorder, nodes: Mapping[str, Holder]) -> None:
 
     `nodes` holds the current cluster members by name.
     """
+    nodes = {name: Holder(with_journal(one.disk), one.data_dir) for name, one in nodes.items()}
     views = [metadata_view(one.disk, one.data_dir) for one in nodes.values()]
     view = max(views, key=lambda one: one.version)
     for topic, partition, copies in _partitions(view, nodes):
@@ -88,7 +89,7 @@ def _partitions_of(one: Holder) -> str:
 
 def copy_lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
     """Yield a log's record checksums in chunks. The last chunk has its start and end LSN."""
-    log = Log.open(disk, directory, _OPTIONS, log_id=None, writable=False)
+    log = Log.open(with_journal(disk), directory, _OPTIONS, log_id=None, writable=False)
     try:
         records: list[Record] = []
         try:

@@ -17,6 +17,7 @@ from chronosdb.client.runtime.seams import Seams
 from chronosdb.raft import RaftError
 from chronosdb.testing.machine import DATA_DIR, Machine
 from chronosdb.wal import WalError
+from chronosdb.wire.errors import ChronosError
 from tests.support.raw_client import RawClient
 from tests.support.seeded_trio import schedule_by
 
@@ -41,6 +42,10 @@ class Broker(Machine):
         try:
             await scenario
         except (WalError, RaftError, OSError):
+            return False
+        except ChronosError as error:
+            if "simulated power cut" not in error.message:  # A request's read can be the first.
+                raise
             return False
         return not self.died
 
@@ -71,6 +76,12 @@ class Broker(Machine):
     def client(self) -> RawClient:
         """Create an unconnected raw client."""
         return RawClient(self.network.connect, lambda: self.now_ms)
+
+    def leave_free(self, nbytes: int) -> None:
+        """Shrink the disk, so that `nbytes` are free once the journal has given its space back."""
+        journal = [path for path in self.disk.files() if path.startswith(f"{DATA_DIR}/journal/")]
+        self.disk.capacity = self.disk.used_bytes - sum(map(self.disk.size, journal)) + nbytes
+        self.node.mode.partition_manager._opener.loop.free_space()
 
     def step_clock(self, ms: int) -> None:
         """Step the wall clock forward or back."""

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
+from functools import partial
 from typing import final
 
+from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.wal import Disk, Log, LogOptions
+from chronosdb.wal import Disk, Log, LogOptions, with_journal
 from chronosdb.wal.layout import DataDir
 from tests.support.in_process import DATA_DIR
 
@@ -19,7 +22,16 @@ FIRST = PartitionId("t", 1, 0)
 def open_log(disk: Disk, partition: PartitionId = FIRST) -> Log:
     """Open a partition's log read-only."""
     directory = DataDir(DATA_DIR).partition(partition.directory)
-    return Log.open(disk, directory, LogOptions(), log_id=partition.log_id, writable=False)
+    return Log.open(
+        with_journal(disk), directory, LogOptions(), log_id=partition.log_id, writable=False
+    )
+
+
+def empty_journal(disk: Disk, path: str = DATA_DIR) -> None:
+    """Replay a killed node's journal, so that its log files are the only copy of their records."""
+    data_dir = DataDir(path)
+    keeper = JournalKeeper(disk, data_dir, Watermarks(disk, data_dir.watermarks))
+    keeper.replay(partial(refuse_loss, data_dir))
 
 
 @final

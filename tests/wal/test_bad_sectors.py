@@ -5,6 +5,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from chronosdb.wal import CorruptRecord, LogCorrupt, OsDisk, PartialRepair, UnreadableTail, layout
 from tests.support.memory_disk import MemoryDisk
@@ -67,7 +68,7 @@ def test_a_repair_may_begin_in_the_middle_of_a_bad_block():
 def test_a_bad_sector_inside_a_payload_of_zeros_is_repaired():
     disk = MemoryDisk()
     log = open_log(disk, replace(OPTIONS, max_record_bytes=14_000))
-    log.append([replace(one_event(), body=[bytes(13_000)])])
+    log.append([structs.replace(one_event(), body=[bytes(13_000)])])
     raw = log.raw(0, 1)
     disk.break_sector(OLDEST, 4096)
     assert log.repair(0, raw)

@@ -7,6 +7,7 @@ from dataclasses import replace
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from chronosdb.wal import (
     BadCopy,
@@ -100,7 +101,7 @@ def test_raw_never_returns_corrupt_records(disk):
 def test_raw_stops_at_a_discontinuity(disk):
     log = open_log(disk)
     first, second, *_ = grow(log, groups=1)
-    wrong = replace(first.end, offset=77)
+    wrong = structs.replace(first.end, offset=77)
     stray, _ = group([draft(5)], wrong, 0)
     disk.damage(f"{DIRECTORY}/{0:020d}.log", 64 + second.lsn, stray)
     assert len(log.raw(0, 1 << 20)) == second.lsn
@@ -168,7 +169,7 @@ def test_one_group_is_one_write_and_no_sync(disk):
     copy = open_log(disk)
     disk.calls.clear()
     copy.copy(raw)
-    assert disk.calls == ["allocate", "pwrite"]
+    assert disk.calls == ["open", "allocate", "pwrite"]
     assert copy.synced_lsn == 0
 
 
@@ -178,7 +179,11 @@ def test_copy_syncs_up_to_a_records_synced_lsn_before_writing_it(disk):
     copy = open_log(disk)
     disk.calls.clear()
     copy.copy(first + second)
-    assert [call for call in disk.calls if call != "allocate"] == ["pwrite", "fdatasync", "pwrite"]
+    assert [call for call in disk.calls if call not in {"open", "allocate"}] == [
+        "pwrite",
+        "fdatasync",
+        "pwrite",
+    ]
     assert copy.synced_lsn == point.lsn
 
 
@@ -235,9 +240,9 @@ def test_records_of_another_history_are_refused(disk, other):
     mine = copy.point(copy.end_lsn)
     if "ts_ms" in other:
         copy.append([Draft(1, 10**7, [b""])])
-        mine = replace(copy.point(copy.end_lsn), ts_ms=0)
+        mine = structs.replace(copy.point(copy.end_lsn), ts_ms=0)
         other = {}
-    raw, _ = group([Draft(1, 5, [b"x"], epoch=9)], replace(mine, **other), 0)
+    raw, _ = group([Draft(1, 5, [b"x"], epoch=9)], structs.replace(mine, **other), 0)
     with pytest.raises(BadCopy):
         copy.copy(raw)
     assert copy.end_lsn == mine.lsn

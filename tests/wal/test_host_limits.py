@@ -25,7 +25,9 @@ def unsupported(*_):
 @pytest.mark.parametrize("fallocate", [sparse, unsupported])
 def test_every_group_checks_free_space_where_none_is_reserved(fallocate, tmp_path, monkeypatch):
     monkeypatch.setattr(os, "posix_fallocate", fallocate)
-    writer = SegmentWriter(OsDisk().open(str(tmp_path / "log"), create=True), 0, 0, LogOptions())
+    writer = SegmentWriter(
+        lambda: OsDisk().open(str(tmp_path / "log"), create=True), 0, 0, LogOptions()
+    )
     for _ in range(2):
         writer.reserve(100, lambda: 1 << 30)
         writer.write([bytes(100)], 100)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import errno
 from contextlib import suppress
-from dataclasses import replace
 from random import Random
 
 import pytest
+from msgspec import structs
 
 from chronosdb.wal import (
     BadCopy,
@@ -161,7 +161,7 @@ def test_a_replacement_with_an_out_of_order_epoch_is_rejected(replicas):
     replicas.damage(record)
     point = replicas.log.point(record.lsn)
     for epoch in (before.epoch - 1, after.epoch + 1):
-        other = replace(draft(record.offsets + 3 * 40), epoch=epoch)
+        other = structs.replace(draft(record.offsets + 3 * 40), epoch=epoch)
         raw = b"".join(encode_group([other], point, 0)[0])
         assert len(raw) == record.nbytes
         with pytest.raises(BadCopy, match="would put epoch"):

@@ -5,13 +5,13 @@ An interrupted operation must leave the old or the new state, including all dura
 
 from __future__ import annotations
 
-from dataclasses import replace
 from random import Random
 from typing import TYPE_CHECKING
 
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule
+from msgspec import structs
 
 from chronosdb.wal import CorruptRecord, Draft, Log, LogFailed, Point, Record, verify
 from chronosdb.wal.codec import encode_group
@@ -113,7 +113,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.epoch += newer
         raw, records, point = b"", list[Record](), self.model.end
         for group in groups:
-            drafts = [replace(draft, epoch=self.epoch) for draft in group]
+            drafts = [structs.replace(draft, epoch=self.epoch) for draft in group]
             buffers, more, point = encode_group(drafts, point, point.lsn)
             raw += b"".join(buffers)
             records += more
@@ -125,7 +125,7 @@ class ReplicaMachine(RuleBasedStateMachine):
         self.epoch += 1
         for group in groups:
             self.model = self.model.plus(
-                self.log.append([replace(draft, epoch=self.epoch) for draft in group])
+                self.log.append([structs.replace(draft, epoch=self.epoch) for draft in group])
             )
         self.model.durable_lsn = max(self.model.durable_lsn, self.log.synced_lsn)
 

@@ -24,7 +24,7 @@ class SpiedFile:
 
 def written(size, count):
     file = SpiedFile()
-    writer = SegmentWriter(file, 0, 0, LogOptions())
+    writer = SegmentWriter(lambda: file, 0, 0, LogOptions())
     for number in range(count):
         writer.reserve(size, lambda: 1 << 40)
         allocated = file.size()

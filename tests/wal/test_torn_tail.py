@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec import structs
 
 from chronosdb.wal import CorruptRecord, LogCorrupt, Record, WalError, WrongLog, verify
 from chronosdb.wal.codec import encode_group
@@ -148,7 +147,7 @@ def test_discontinuous_records_are_detected_on_read():
     log = open_log(disk)
     records = grow(log, groups=20)
     log.close()
-    stale = encode_group([draft(1)], replace(records[3].end, offset=999), 0)[0]
+    stale = encode_group([draft(1)], structs.replace(records[3].end, offset=999), 0)[0]
     disk.damage(PATH, 64 + records[4].lsn, b"".join(stale))
     scan = open_log(disk).scan()
     assert [next(scan) for _ in range(4)] == records[:4]
@@ -163,7 +162,7 @@ def test_discontinuous_segments_are_detected_on_read():
     log.close()
     second = f"{DIRECTORY}/{disk.listdir(DIRECTORY)[3]}"
     header = SegmentHeader.decode(disk.read_file(second))
-    wrong = SegmentHeader(LOG_ID, replace(header.start, position=header.start.position + 1))
+    wrong = SegmentHeader(LOG_ID, structs.replace(header.start, position=header.start.position + 1))
     disk.damage(second, 0, wrong.encode())
     scan = open_log(disk).scan()
     before = [record for record in records if record.lsn < header.start.lsn]

@@ -1,8 +1,7 @@
 from __future__ import annotations
 
-from dataclasses import replace
-
 import pytest
+from msgspec import structs
 
 from chronosdb.wal import LogMissing, Point, verify
 from chronosdb.wal.codec import encode_group
@@ -116,7 +115,7 @@ def test_a_segment_of_another_log_is_reported(disk):
 def test_a_discontinuous_segment_is_reported(disk):
     path = segments(disk)[1]
     header = SegmentHeader.decode(disk.read_file(path))
-    disk.damage(path, 0, SegmentHeader(LOG_ID, replace(header.start, offset=5)).encode())
+    disk.damage(path, 0, SegmentHeader(LOG_ID, structs.replace(header.start, offset=5)).encode())
     assert "does not continue the segment before it" in str(verify(disk, DIRECTORY))
 
 

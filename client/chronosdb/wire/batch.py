@@ -49,6 +49,9 @@ _COUNT_BYTES: Final = 4
 #: Bytes of fixed columns per event: due 8, payload_len 4, meta_len 4, key_len 2, id_len 1, flags 1.
 _ROW_BYTES: Final = 20
 _EXPIRY_BYTES: Final = 8
+#: The count and the fixed columns of a batch of one event, and only its four lengths.
+HEAD_OF_ONE: Final = struct.Struct("<IqIIHBB")
+_LENGTHS: Final = struct.Struct("<12xIIHB")
 _ID_LENGTHS: Final = bytes(range(1, MAX_MESSAGE_ID_BYTES + 1))
 #: Most significant bytes that prove a time to be between 0 and MAX_TIME_MS.
 _USUAL_TIMES: Final = bytes(range(MAX_TIME_MS >> 56))
@@ -181,18 +184,42 @@ class EventBatch:
         self.key_len = view[at + 16 * n : at + 18 * n].cast("H")
         self.id_len = view[at + 18 * n : at + 19 * n]
         self.flags = view[at + 19 * n : at + 20 * n]
+        self._ids_at = fixed_end
+        self._id_ends: list[int] | None = None
+        self._body_ends: list[int] | None = None
+        #: The length columns of the bodies. Optional columns are omitted if all zero.
+        self._body_columns: list[Iterable[int]] = [self.payload_len]
+        end = self._measure_one() if n == 1 and view[fixed_end - 1] <= RELATIVE else self._measure()
+        if end != len(view):
+            raise ProtocolError(
+                f"malformed batch: its field lengths add up to {end} bytes, but it has {len(view)}"
+            )
+
+    def _measure_one(self) -> int:
+        """Do the work of `_measure` for a single event without an expiry."""
+        lengths: tuple[int, ...] = _LENGTHS.unpack_from(self.blob)
+        self._payload_bytes, meta_len, key_len, id_len = lengths
+        self.has_targeted, self.expiry_len = False, b""
+        self._id_size: int = id_len
+        self._bodies_at: int = self._ids_at + id_len
+        if key_len or meta_len:
+            self._body_columns += (self.key_len, self.meta_len)
+        end: int = self._bodies_at + key_len + meta_len + self._payload_bytes
+        self._id_ends, self._body_ends = [self._ids_at, self._bodies_at], [self._bodies_at, end]
+        return end
+
+    def _measure(self) -> int:
+        """Locate the ids and bodies, and return the size that the length columns add up to."""
+        n, fixed_end = self.count, self._ids_at
         flags = bytes(self.flags)
         #: Whether any event has the TARGETED flag, which is the high bit.
         self.has_targeted = not flags.isascii()
         lengths = flags.translate(_EXPIRY_LEN)
         #: One byte per event. Empty if no event expires, which keeps the common case fast.
         self.expiry_len = lengths if _EXPIRY_BYTES in lengths else b""
-        self._ids_at = fixed_end
         #: The length shared by all ids, or 0 if their lengths differ.
         self._id_size = self.id_len[0] if bytes(self.id_len).count(self.id_len[0]) == n else 0
         self._bodies_at = fixed_end + (self._id_size * n or sum(self.id_len))
-        #: The length columns of the bodies. Optional columns are omitted if all zero.
-        self._body_columns: list[Iterable[int]] = [self.payload_len]
         self._payload_bytes = sum(self.payload_len)
         end = self._bodies_at + self._payload_bytes
         for column in (self.key_len, self.meta_len, self.expiry_len):
@@ -200,12 +227,7 @@ class EventBatch:
             if bytes(column).count(0) != memoryview(column).nbytes:
                 self._body_columns.append(column)
                 end += sum(column)
-        if end != len(view):
-            raise ProtocolError(
-                f"malformed batch: its field lengths add up to {end} bytes, but it has {len(view)}"
-            )
-        self._id_ends: list[int] | None = None
-        self._body_ends: list[int] | None = None
+        return end
 
     def check_limits(self) -> None:
         """Validate a published batch before the leader accepts it.
@@ -306,6 +328,13 @@ class EventBatch:
         assert len(due) == 8 * self.count
         rest = self.blob[_COUNT_BYTES + len(due) :]
         return EventBatch(b"".join((self.blob[:_COUNT_BYTES], due, rest)))
+
+    def one(self, i: int, due_ms: int) -> bytes:
+        """Encode event `i` as a batch of its own, with the due time `due_ms`."""
+        ids, bodies, blob = self.id_ends, self.body_ends, self.blob
+        lengths = self.payload_len[i], self.meta_len[i], self.key_len[i], self.id_len[i]
+        head = HEAD_OF_ONE.pack(1, due_ms, *lengths, self.flags[i])
+        return b"".join((head, blob[ids[i] : ids[i + 1]], blob[bodies[i] : bodies[i + 1]]))
 
     def select(self, indices: Sequence[int]) -> EventBatch:
         """Return a new batch of the events at `indices`."""

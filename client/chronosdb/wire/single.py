@@ -9,12 +9,10 @@ from typing import ClassVar, Final
 
 from msgspec import Struct
 
-from chronosdb.wire.batch import NOW, RELATIVE, EventBatch, Row, encode_batch
+from chronosdb.wire.batch import HEAD_OF_ONE, NOW, RELATIVE, EventBatch, Row, encode_batch
 from chronosdb.wire.limits import MAX_KEY_BYTES, MAX_MESSAGE_ID_BYTES, MAX_TIME_MS
 
-#: The count and the fixed columns of a batch of one event.
-_HEAD: Final = struct.Struct("<IqIIHBB")
-_HEAD_BYTES: Final = _HEAD.size
+_HEAD_BYTES: Final = HEAD_OF_ONE.size
 #: Larger batches gain little from this module. The payload and meta limits are above this size.
 _MAX_BYTES: Final = 16 * 1024
 
@@ -35,7 +33,7 @@ def encode_single(row: Row) -> bytes:
     message_id, due_ms, key, meta, payload, flags, expires_ms = row
     if expires_ms is not None or flags > RELATIVE:
         return encode_batch([row])
-    head = _HEAD.pack(1, due_ms, len(payload), len(meta), len(key), len(message_id), flags)
+    head = HEAD_OF_ONE.pack(1, due_ms, len(payload), len(meta), len(key), len(message_id), flags)
     return b"".join((head, message_id, key, meta, payload))
 
 
@@ -44,7 +42,9 @@ def single_event(blob: bytes | memoryview) -> SingleEvent | None:
     size = len(blob)
     if not _HEAD_BYTES < size <= _MAX_BYTES:
         return None
-    count, due_ms, payload_len, meta_len, key_len, id_len, flags = head = _HEAD.unpack_from(blob)
+    count, due_ms, payload_len, meta_len, key_len, id_len, flags = head = HEAD_OF_ONE.unpack_from(
+        blob
+    )
     body_at = _HEAD_BYTES + id_len
     if count != 1 or flags > RELATIVE or body_at + key_len + meta_len + payload_len != size:
         return None
@@ -57,6 +57,8 @@ def single_event(blob: bytes | memoryview) -> SingleEvent | None:
 def join_events(events: Sequence[SingleEvent], now_ms: int) -> EventBatch:
     """Combine single events into one batch, replacing the due time NOW with `now_ms`."""
     n = len(events)
+    if n == 1 and events[0].head[1] != NOW:
+        return EventBatch(events[0].blob)
     _, dues, *others = zip(*[event.head for event in events], strict=True)
     if NOW in dues:
         dues = tuple(now_ms if due_ms == NOW else due_ms for due_ms in dues)

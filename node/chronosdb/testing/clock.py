@@ -7,7 +7,8 @@ from typing import final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime.clock import Clock, Signal
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.signal import Signal
 
 
 @final

@@ -136,6 +136,8 @@ def _apply(data: bytearray, pos: int, piece: bytes | None) -> None:
 class MemoryFile:
     """An open file handle, which a crash invalidates."""
 
+    is_scarce = False
+
     def __init__(self, disk: MemoryDisk, inode: Inode, *, writable: bool) -> None:
         self._disk = disk
         self._inode = inode

@@ -14,9 +14,10 @@ from chronosdb.node.datadir.markers import RECOVERING
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.testing.machine import DATA_DIR
-from chronosdb.wal import Locked
+from chronosdb.wal import Locked, LogFailed
 from tests.node.backup.support import START_MS, Vault, drain, new_cluster, pending, publish, source
 from tests.support.in_cluster import Node, cluster
+from tests.support.partition_log import empty_journal
 
 
 async def join(nodes, db, name):
@@ -145,6 +146,7 @@ async def test_a_survivor_that_lost_a_log_serves_the_rest(autojump_clock):
     async with cluster(autojump_clock) as nodes:
         expected = await lose_cluster(nodes)
         node, directory = nodes["n1"], f"{DATA_DIR}/partitions/1-0"
+        empty_journal(node.disk)
         node.disk.damage(f"{directory}/{0:020d}.log", 70, b"~")
         with pytest.raises(BackupError, match=f"move {directory} away"):
             recover_node(node)
@@ -166,7 +168,7 @@ async def test_recovery_survives_power_cuts(autojump_clock):
         for n in count(1, 3):
             node.disk = original.copy()
             node.views.discard()
-            with plan_recovery(node.environment(), DATA_DIR) as plan, suppress(OSError):
+            with plan_recovery(node.environment(), DATA_DIR) as plan, suppress(OSError, LogFailed):
                 node.disk.cut_power_at(n)
                 recover(node.environment(), plan)
             if node.disk.armed:

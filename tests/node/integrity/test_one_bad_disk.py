@@ -9,6 +9,7 @@ from chronosdb.raft import DeleteTopic, MetadataFailedError, Move, PlanMoves, Se
 from chronosdb.wal import Log, LogOptions
 from tests.support.data_loss import FileCopy, Snapshot, truncate_journal, truncate_logs
 from tests.support.in_cluster import cluster
+from tests.support.partition_log import open_log
 
 PARTITIONS = "/data/partitions"
 #: The absent node stays in the in-sync set.
@@ -226,10 +227,7 @@ async def test_an_epoch_issued_twice_does_not_stop_the_partition(autojump_clock,
                 await republish(c, node, path)
         assert await stored(c) == [*ids, "new", "old"]
         await trio.sleep(1)
-        logs = [
-            Log.open(n.disk, f"{PARTITIONS}/1-0", LogOptions(), log_id=None, writable=False)
-            for n in nodes
-        ]
+        logs = [open_log(n.disk) for n in nodes]
         assert len({log.raw(0, 1 << 20) for log in logs}) == 1
 
 

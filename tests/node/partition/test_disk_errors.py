@@ -160,7 +160,7 @@ async def test_refused_publishes_do_not_starve_acks_and_timers_on_a_full_disk(cl
         due_ms = START_MS + 5000
         await client.publish(event("timer", due_ms))
         await client.subscribe()
-        node.disk.capacity = node.disk.used_bytes + 700 * KB
+        node.leave_free(700 * KB)
         await fill_up(client)
         node.threads.delay_s = lambda: 0.01
         for _ in range(3):

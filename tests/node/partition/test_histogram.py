@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import logging
 from itertools import pairwise
-from typing import cast
 
 import numpy as np
 from hypothesis import given
@@ -13,7 +12,6 @@ from hypothesis import strategies as st
 from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.partition.writing.histogram import Histogram
-from chronosdb.wal import Log
 
 BOUNDS = (1, 5, 20)
 VALUES = st.lists(st.integers(-5, 40), max_size=30)
@@ -53,14 +51,14 @@ class SlowLog:
 
 def test_a_slow_disk_is_reported_once_a_minute(caplog):
     log, counters = SlowLog(), DiskCounters(sync_s=Histogram((1.0,)))
-    monitor = DiskMonitor("orders/3", cast("Log", log), counters)
+    monitor = DiskMonitor("partition orders/3", counters)
     logged = []
     with caplog.at_level(logging.WARNING):
         for takes_s in (0.5, 2.0, 50.0, 9.0, 3.0):
             log.takes_s = takes_s
             caplog.clear()
-            monitor.sync(log.now_s)
-            monitor.count(0)
+            monitor.sync(log.sync, log.now_s)
+            monitor.count()
             logged.append(caplog.messages)
     assert counters.sync_s.counts == [1, 4]
     assert [len(messages) for messages in logged] == [0, 1, 0, 0, 1]
@@ -70,7 +68,7 @@ def test_a_slow_disk_is_reported_once_a_minute(caplog):
 
 
 def test_a_full_disk_is_reported_when_it_begins_and_when_it_ends(caplog):
-    monitor = DiskMonitor("orders/3", cast("Log", SlowLog()), DiskCounters())
+    monitor = DiskMonitor("partition orders/3", DiskCounters())
     with caplog.at_level(logging.INFO):
         monitor.stored()
         for _ in range(3):

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chronosdb.node.partition.writing.inline import INLINE_BYTES
 from chronosdb.testing.threads import InlineThreads
+from chronosdb.wal.journal import ENTRY_BYTES_MAX
 from tests.support.cluster_consumer import publish
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
@@ -27,7 +27,7 @@ def inline(monkeypatch: pytest.MonkeyPatch) -> list[object]:
     return calls
 
 
-async def publish_some(client: RawClient, count: int = 20, payload: bytes = b"x") -> None:
+async def publish_some(client: RawClient, count: int = 30, payload: bytes = b"x") -> None:
     for _ in range(count):
         await client.publish(event(f"e{client.number()}", payload=payload))
 
@@ -40,12 +40,12 @@ async def test_an_inline_commit_survives_a_power_cut(clock, inline):
         assert len(inline) == 1
         await node.crash()
         await node.start()
-        assert (await (await node.connect()).get("last")).offset == 20
+        assert (await (await node.connect()).get("last")).offset == 30
 
 
 async def test_large_groups_use_threads(clock, inline):
     async with topic_broker(clock) as (_, client):
-        await publish_some(client, payload=bytes(INLINE_BYTES))
+        await publish_some(client, payload=bytes(ENTRY_BYTES_MAX))
         assert not inline
 
 
@@ -59,10 +59,9 @@ async def test_a_slow_disk_uses_threads(clock, inline):
 async def test_threads_are_used_for_a_minute_after_a_stall(clock, inline):
     async with topic_broker(clock) as (node, client):
         await publish_some(client)
-        with node.threads.held("_write"):
-            request = await client.publish_later(event("stalled"))
-            await node.wait(200)
-        await client.reply(request)
+        node.disk.overheard = lambda call, *_: clock.jump(0.2 if call == "fdatasync" else 0)
+        await client.publish(event("stalled"))
+        node.disk.overheard = lambda *_: None
         inline.clear()
         await publish_some(client, 100)
         assert not inline
@@ -88,7 +87,7 @@ async def test_the_first_stall_of_a_fast_disk_does_not_cost_a_cluster_node_its_l
             await publish(nodes, 0, event(f"e{n}"))
         leader = nodes[info.leaders[0]]
         client = await leader.connect()
-        with leader.threads.held("_append"):
+        with leader.threads.held("_write"):
             request = await client.publish_later(event("stalled"))
             await trio.sleep(5)
         await client.reply(request)

@@ -52,7 +52,8 @@ async def test_nothing_is_carried_until_the_disk_has_space_for_all_live_events(c
         for n in range(20):
             await client.publish(event(f"far {n}", START_MS + 90 * DAY_MS, b"x" * 2000))
         await days(node, client, 2)
-        node.disk.capacity = node.disk.used_bytes + 25_000
+        node.leave_free(25_000)
+        await node.wait(1)
         with pytest.raises(Overloaded):
             await fill_up(client)
         await node.advance(3 * DAY_MS)

@@ -25,9 +25,9 @@ def costs(monkeypatch: pytest.MonkeyPatch) -> list[int]:
     found: list[int] = []
     decide = Committer._decide
 
-    def counted(self: Committer, proposals: Sequence[Any]) -> Any:
+    def counted(self: Committer, proposals: Sequence[Any], now_ms: int) -> Any:
         with Instructions() as instructions:
-            group = decide(self, proposals)
+            group = decide(self, proposals, now_ms)
         found.append(sum(instructions.everything().values()))
         return group
 

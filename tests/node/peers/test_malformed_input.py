@@ -86,8 +86,8 @@ class _AcceptAll:
 async def _port() -> AsyncIterator[Port]:
     async with trio.open_nursery() as nursery:
         port = Port()
-        listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        port.number = listeners[0].socket.getsockname()[1]
+        listeners = await TcpNetwork().listen("127.0.0.1", 0)
+        port.number = int(listeners[0].address.rpartition(":")[2])
         await nursery.start(port.calls.run)
         await nursery.start(port.peers.run, listeners)
         yield port

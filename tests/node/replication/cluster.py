@@ -13,6 +13,7 @@ from typing import Any, Final
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.integrity.journal import JournalKeeper
 from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
@@ -20,7 +21,9 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, RetentionLimits
 from chronosdb.node.partition.writing.acks import Acks
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
+from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.handshake import LocalNode
 from chronosdb.node.peers.membership import PeerInfo
@@ -28,7 +31,16 @@ from chronosdb.node.peers.peers import Peers
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.fences import Fences
-from chronosdb.node.replication.messages import FenceRequest, FenceResponse, decode, encode
+from chronosdb.node.replication.messages import (
+    AppendItem,
+    AppendRequest,
+    AppendResponse,
+    AppendResult,
+    FenceRequest,
+    FenceResponse,
+    decode,
+    encode,
+)
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.quorum import quorum
 from chronosdb.node.replication.replica_manager import ReplicaManager
@@ -39,12 +51,13 @@ from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.random_source import Random
 from chronosdb.testing.threads import InlineThreads
-from chronosdb.wal import Log, LogOptions, MemoryKV, Record
+from chronosdb.wal import DataDir, Log, LogOptions, MemoryKV, Record, with_journal
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import Row, encode_batch
 from chronosdb.wire.errors import ChronosError
 from tests.node.metadata.cluster import SECRET, leaf_errors
 from tests.support.memory_network import MemoryHosts
+from tests.support.partition_log import empty_journal
 from tests.support.seeded_trio import schedule_by
 
 START_MS: Final = 1_800_000_000_000
@@ -71,6 +84,9 @@ class Lease:
             watcher(held)
 
 
+DATA = DataDir("/d")
+
+
 class Life:
     """One process of a node."""
 
@@ -94,13 +110,17 @@ class Life:
         self.peers = Peers(LocalNode("c1", host.name, birth, SECRET), self.network, self.env.random)
         self.peers.set_peers({name: PeerInfo(f"{name}:1") for name in others})
         self.calls = RpcEndpoint(self.peers, self.env.random)
+        self.loop = CommitLoop(self.env, DiskCounters())
+        self._fences = Fences(host.disk, "/d/fences")
+        self._watermarks = Watermarks(host.disk, DATA.watermarks)
         self.replica_manager = ReplicaManager(
             self.env,
             host.name,
+            loop=self.loop,
             calls=self.calls,
             peers=self.peers,
-            fences=Fences(host.disk, "/d/fences"),
-            watermarks=Watermarks(host.disk, "/d/watermarks"),
+            fences=self._fences,
+            watermarks=self._watermarks,
             propose=world.propose,
             lease=self.lease,
             options=world.options,
@@ -110,8 +130,14 @@ class Life:
     async def run(self) -> None:
         try:
             with self.scope:
+                self._host.disk.mkdir(DATA.partitions)
+                self.keeper = JournalKeeper(self._host.disk, DATA, self._watermarks)
+                self.keeper.replay(lambda logs, _why: self._fences.mark_incomplete(*logs))
+                self.journal = self.keeper.create(self._host.world.log_options)
+                self.loop.use(self.journal, lambda: self._host.world.journaled, may_block=False)
                 listeners = await self.network.listen(self._host.name, 1)
                 async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self.loop.run)
                     await nursery.start(self.calls.run)
                     nursery.start_soon(self.peers.run, listeners)
                     await nursery.start(self.replica_manager.run)
@@ -149,8 +175,9 @@ class Host:
         world = self.world
         return OpenPartition(
             env=self.life.env,
+            loop=self.life.loop,
             identity=identity,
-            directory=f"/d/{identity.directory}",
+            directory=DATA.partition(identity.directory),
             views=self.views,
             reads=ReadResources(1024 * 1024),
             log_options=world.log_options,
@@ -169,6 +196,7 @@ class Host:
         """Shut down cleanly."""
         assert self.life is not None
         await self.life.replica_manager.stop()
+        await self.life.loop.close()
         await self._end(self.life)
 
     async def crash(self, torn: Random | None = None) -> None:
@@ -188,20 +216,41 @@ class Host:
     def log(self, identity: PartitionId = FIRST) -> Log:
         """Open the host's log read-only."""
         return Log.open(
-            self.disk,
-            f"/d/{identity.directory}",
+            with_journal(self.disk),
+            f"/d/partitions/{identity.directory}",
             self.world.log_options,
             log_id=identity.log_id,
             writable=False,
         )
+
+    async def append(self, item: AppendItem) -> AppendResult:
+        """Hand the node a leader's request with one item."""
+        response = Future[bytes]()
+        self.replica_manager._serve_append("leader", encode(AppendRequest([item])), response.set)
+        return decode(await response.get(), AppendResponse).answers[0]
+
+    def empty_journal(self) -> None:
+        """Make the logs' files the only copy of their records, where no write is under way."""
+        if self.life is None:
+            empty_journal(self.disk, DATA.path)
+            return
+        for replica in self.replica_manager.replicas():
+            if replica.log is not None and not replica.log_lock.locked():
+                replica.log.flush()
+                self.life.loop.void(replica.log.directory)
 
     def records(self, identity: PartitionId = FIRST) -> list[Record]:
         return list(self.log(identity).scan())
 
     def flip(self, record: Record, at: int) -> bool:
         """Flip a bit in a record of the first partition. Return False if it is not synced yet."""
+        self.empty_journal()
+        if self.life is not None and any(
+            r.log_lock.locked() for r in self.replica_manager.replicas()
+        ):
+            return False
         base = max(s.start.lsn for s in self.log().segments() if s.start.lsn <= record.lsn)
-        path = f"/d/{FIRST.directory}/{base:020d}.log"
+        path = f"/d/partitions/{FIRST.directory}/{base:020d}.log"
         pos = 64 + record.lsn - base + at
         byte = self.disk.read_file(path)[pos]
         if not self.disk.is_durable(path):
@@ -224,6 +273,7 @@ class World:
         self.retention: RetentionLimits = set_up.get("retention", KEEP_FOREVER)
         self.options: ReplicationOptions = set_up.get("options", ReplicationOptions())
         self.min_insync: int = set_up.get("min_insync", 1)
+        self.journaled: bool = set_up.get("journaled", True)
         self.assignments: dict[PartitionId, Assignment] = {}
         #: The fate of ISR proposals: "decided", "unknown" (applied, response lost), "lost" or
         #: "refused".

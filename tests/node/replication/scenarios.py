@@ -297,7 +297,12 @@ class Chaos:
             assert not repairs.quarantined or self.w.retention.nbytes, "needless quarantine"
         self.checker.look()
         # The leader may have changed.
-        self._judge(await self.w.leader(within_s=_HEAL_S))
+        leader = await self.w.leader(within_s=_HEAL_S)
+        self._judge()
+        for host in self.w.running:
+            if (follower := host.replica_manager.replicas()[0]._follower) is not None:
+                await follower._applier.apply_up_to(follower.high_watermark)
+        self._compare_views(leader)
 
     def _is_sound(self, host: Host) -> bool:
         """Return whether a host's whole log is readable. A failed read triggers a repair."""
@@ -307,7 +312,7 @@ class Chaos:
             return log is not None and all(True for _ in log.scan())
         return False
 
-    def _judge(self, leader: Partition) -> None:
+    def _judge(self) -> None:
         for host in self.w.running:
             ids: dict[int, str] = {}
             for record in host.records():
@@ -320,7 +325,6 @@ class Chaos:
             for name, offset in self.life.acked.items():
                 assert offset < first or ids.get(offset) == name, f"{name} was acked at {offset}"
         self.life.counts["acked"] += len(self.life.acked)
-        self._compare_views(leader)
 
     def _compare_views(self, leader: Partition) -> None:
         """Assert that every follower's state matches the leader's."""

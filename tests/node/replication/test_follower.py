@@ -64,9 +64,9 @@ async def test_an_append_from_an_earlier_session_is_rejected(autojump_clock: Moc
         await publish(leader, "uncommitted", acks=int(Acks.LEADER))
         raw = w["a"].log().raw(committed, 1)
         old = await _begin(host, 1)
-        await host.replica_manager._append(_item(1, old, committed, raw))
+        await host.append(_item(1, old, committed, raw))
         await _begin(host, 1)
-        response = await host.replica_manager._append(_item(1, old, committed))
+        response = await host.append(_item(1, old, committed))
         assert response.status is Status.AGAIN
         assert host.log().end_lsn == committed + len(raw)
 
@@ -81,9 +81,9 @@ async def test_a_duplicate_append_is_stored_once(autojump_clock: MockClock) -> N
         session = await _begin(host, 2)
         w["b"].replica_manager._replicas[1, 0]._follower.high_watermark = last  # type: ignore[union-attr]
         item = _item(2, session, last, raw)
-        assert (await host.replica_manager._append(item)).end_lsn == log.end_lsn
-        assert (await host.replica_manager._append(item)).status is Status.AGAIN
-        assert (await host.replica_manager._append(item)).status is Status.AGAIN
+        assert (await host.append(item)).end_lsn == log.end_lsn
+        assert (await host.append(item)).status is Status.AGAIN
+        assert (await host.append(item)).status is Status.AGAIN
         assert host.log().end_lsn == log.end_lsn
 
 
@@ -94,13 +94,9 @@ async def test_records_at_the_wrong_lsn_are_rejected(autojump_clock: MockClock) 
         end = log.end_lsn
         raw = log.raw(0, 1)
         session = await _begin(host, 2)
-        assert (
-            await host.replica_manager._append(_item(2, session, end + 64, raw))
-        ).status is Status.AGAIN
+        assert (await host.append(_item(2, session, end + 64, raw))).status is Status.AGAIN
         session = await _begin(host, 2)
-        assert (
-            await host.replica_manager._append(_item(2, session, end, raw))
-        ).status is Status.AGAIN
+        assert (await host.append(_item(2, session, end, raw))).status is Status.AGAIN
         assert host.log().end_lsn == end
 
 
@@ -113,7 +109,7 @@ async def test_a_fence_rejects_older_epochs_even_after_a_power_cut(
         fenced = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
         end = host.log().end_lsn
         assert fenced.positions == [(1, 0, 1, end)]
-        response = await host.replica_manager._append(_item(1, session, end))
+        response = await host.append(_item(1, session, end))
         assert response == AppendResult(Status.STALE, 5)
         await host.crash()
         await host.start()
@@ -145,9 +141,7 @@ async def test_an_unknown_partition_is_reported_absent(autojump_clock: MockClock
     async with world(autojump_clock, "a", "b") as w:
         host = w["b"]
         begun = await host.replica_manager._begin(BeginItem(7, 0, 1))
-        response = await host.replica_manager._append(
-            AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b"")
-        )
+        response = await host.append(AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b""))
         assert (begun.status, response.status) == (Status.ABSENT, Status.ABSENT)
 
 
@@ -285,7 +279,7 @@ async def test_divergence_is_detected_after_retention_deleted_its_epochs(autojum
         w.hosts.heal()
         await w["a"].start()
         await w.settled()
-        found = awaiting_republish(w["a"].disk, "/d").values()
+        found = awaiting_republish(w["a"].disk, "/d/partitions").values()
         assert [manifest.from_lsn for manifest in found] == [shared_lsn] * diverged
 
 
@@ -311,9 +305,9 @@ async def test_a_replica_that_is_reset_twice_raises_no_alert(autojump_clock):
 
 def _lose_files(host: Host) -> None:
     """Delete the first partition's directory."""
-    for name in host.disk.listdir("/d/1-0"):
-        host.disk.unlink(f"/d/1-0/{name}")
-    host.disk._directories.discard("/d/1-0")
+    for name in host.disk.listdir("/d/partitions/1-0"):
+        host.disk.unlink(f"/d/partitions/1-0/{name}")
+    host.disk._directories.discard("/d/partitions/1-0")
 
 
 async def test_a_replica_that_lost_its_files_is_no_witness_until_it_catches_up(

@@ -5,17 +5,18 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import cast
 
+import pytest
+
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.views.epochs import EpochHistory
 from chronosdb.node.replication.follower_progress import FollowerProgress, LeaderEpoch
 from chronosdb.node.replication.messages import BeginResult, Status
 from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.testing.threads import InlineThreads
-from chronosdb.wal import Log, LogOptions
+from chronosdb.wal import Log, LogClosed, LogOptions
 from tests.node.replication.cluster import FIRST
 
 
-async def test_a_closed_log_ends_the_session_without_an_error() -> None:
+def test_a_closed_log_is_reported_to_the_sender() -> None:
     log = Log.open(MemoryDisk(), "/log", LogOptions(), log_id=bytes(16))
     log.append([records.epoch_start("a", 0, 1)])
     term = SimpleNamespace(
@@ -30,5 +31,5 @@ async def test_a_closed_log_ends_the_session_without_an_error() -> None:
     progress.begun(BeginResult(Status.OK, 1, session=7))
     assert progress.backlog > 0
     log.close()
-    assert await progress.append_item(1024, InlineThreads()) is None
-    assert progress.must_begin
+    with pytest.raises(LogClosed):
+        progress.load(1024)

@@ -248,4 +248,8 @@ async def test_an_idle_healthy_partition_is_not_polled(
         assert looks == []
         await publish(leader, "one")
         await trio.sleep(2)
+        assert looks == []
+        w.cut_off("c")
+        await publish(leader, "two")
+        await trio.sleep(2)
         assert 1 <= len(looks) <= 4

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+from functools import partial
+
 import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.messages import TransferRequest
+from chronosdb.node.runtime.future import await_callback
+from chronosdb.sched import RetryPolicy
 from chronosdb.wal import LogOptions
-from tests.node.replication.cluster import FIRST, START_MS, publish, world
+from chronosdb.wire.messages import Subscribe
+from tests.node.replication.cluster import FIRST, publish, world
 
 
 async def test_a_leader_without_a_lease_commits_but_does_not_serve(
@@ -31,21 +37,30 @@ async def test_a_leader_without_a_lease_does_not_busy_loop(autojump_clock: MockC
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         looked = 0
+        may_send = leader.dispatcher.may_send
 
-        def due_since_long() -> int:
+        def counted() -> bool:
             nonlocal looked
             looked += 1
             assert looked < 100, "busy"
-            return START_MS + 15_000 if looked < 50 else START_MS + 10_000_000
+            return may_send()
 
-        leader.dispatcher._next_event_ms = due_since_long  # type: ignore[method-assign]
+        leader.dispatcher.may_send = counted
+        await await_callback(partial(leader.create_group, "g", "earliest"))
+        leader.dispatcher.open_group("g", RetryPolicy(ack_timeout_ms=5000))
+        request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)
+        sent: list[object] = []
+        member = Subscription(1, request, "test", sent.append, lambda: True)
+        leader.dispatcher.set_members("g", [member], joined=True)
+        await publish(leader, "one")
+        await trio.sleep(1)
         assert w["a"].life is not None
         w["a"].life.lease.set(held=False)
         await trio.sleep(30)
-        assert looked < 10
+        assert (looked < 10, len(sent)) == (True, 1)
         w["a"].life.lease.set(held=True)
-        await trio.sleep(1)
-        assert looked >= 10
+        await trio.sleep(10)
+        assert len(sent) > 1
 
 
 async def test_a_transfer_pauses_writes_briefly_and_needs_a_caught_up_target(

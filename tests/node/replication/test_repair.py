@@ -24,7 +24,7 @@ SMALL: Final = LogOptions(segment_bytes=16 * 1024, max_record_bytes=4096, index_
 TIGHT: Final = replace(
     SMALL, allocate_min_bytes=1024, allocate_max_bytes=1024, disk_reserve_bytes=0
 )
-DIRECTORY: Final = f"/d/{FIRST.directory}"
+DIRECTORY: Final = f"/d/partitions/{FIRST.directory}"
 
 
 async def _filled(w: World, events: int = 200) -> None:
@@ -40,6 +40,7 @@ def _flip(host: Host, record: Record, at: int = 40) -> None:
 
 def _ruin(host: Host) -> str:
     """Corrupt a segment header, which cannot be repaired, and return the file's name."""
+    host.empty_journal()
     first = min(name for name in host.disk.listdir(DIRECTORY) if name.endswith(".log"))
     host.disk.damage(f"{DIRECTORY}/{first}", 8, bytes(16))
     return first
@@ -176,8 +177,8 @@ async def test_an_unrepairable_log_is_quarantined_and_replicated_again(
         await host.start()
         await _whole(host, records)
         await w.settled()
-        [aside] = [name for name in host.disk.listdir("/d") if ASIDE in name]
-        assert first in host.disk.listdir(f"/d/{aside}")
+        [aside] = [name for name in host.disk.listdir("/d/partitions") if ASIDE in name]
+        assert first in host.disk.listdir(f"/d/partitions/{aside}")
         assert host.replica_manager.repairs.quarantined == 1
         assert set(await w.fence(FIRST, 1)) == {"a", "b", "c"}
 
@@ -235,13 +236,13 @@ async def test_a_log_with_commits_that_the_leader_lost_is_quarantined(
         await w["a"].crash()
         begun = await host.replica_manager._begin(BeginItem(1, 0, 2))
         item = AppendItem(1, 0, 2, begun.session, records[50].lsn, 0, 0, None, True, b"")
-        assert (await host.replica_manager._append(item)).status is Status.AGAIN
+        assert (await host.append(item)).status is Status.AGAIN
         assert len(host.records()) == len(records)
         with trio.fail_after(5):
             while (await host.replica_manager._begin(BeginItem(1, 0, 2))).end_lsn != 0:  # noqa: ASYNC110
                 await trio.sleep(0.1)
-        [aside] = [name for name in host.disk.listdir("/d") if ASIDE in name]
-        assert host.disk.listdir(f"/d/{aside}")
+        [aside] = [name for name in host.disk.listdir("/d/partitions") if ASIDE in name]
+        assert host.disk.listdir(f"/d/partitions/{aside}")
         assert host.replica_manager.status(FIRST).high_watermark == 0  # type: ignore[union-attr]
         assert await w.fence(FIRST, 2) == {}
 
@@ -273,7 +274,7 @@ async def test_a_newer_epoch_cancels_a_pending_quarantine(autojump_clock: MockCl
         await w["a"].crash()
         begun = await host.replica_manager._begin(BeginItem(1, 0, 2))
         item = AppendItem(1, 0, 2, begun.session, records[50].lsn, 0, 0, None, True, b"")
-        await host.replica_manager._append(item)
+        await host.append(item)
         host.replica_manager._replicas[1, 0].see(3)
         await trio.sleep(5)
         assert host.records() == records

@@ -276,6 +276,7 @@ async def test_a_restarted_follower_of_an_idle_partition_learns_the_high_waterma
         await trio.sleep(5)
         await w["b"].start()
         end = await w.settled(within_s=5)
+        await trio.sleep(1)
         replica = w["b"].replica_manager._replicas[1, 0]._open
         assert replica is not None
         assert replica.state.applied_lsn == end
@@ -307,11 +308,11 @@ async def test_appends_of_many_partitions_share_a_request(autojump_clock: MockCl
         asked: list[str] = []
         method = w["b"].life.calls._methods["append"]
 
-        async def counted(peer: str, body: bytes) -> bytes:
+        def counted(peer, body, respond):
             asked.append(peer)
-            return await method(peer, body)
+            method(peer, body, respond)
 
-        w["b"].life.calls.serve("append", counted)
+        w["b"].life.calls.serve_without_task("append", counted)
         with trio.fail_after(10):
             for identity in w.assignments:
                 await w.leader(identity)

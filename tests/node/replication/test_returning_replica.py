@@ -13,7 +13,7 @@ from tests.node.replication.cluster import FIRST, Host, publish, world
 async def _drop(host: Host) -> None:
     """Drop the first partition's replica and delete its files."""
     await host.replica_manager.drop(FIRST)
-    directory = f"/d/{FIRST.directory}"
+    directory = f"/d/partitions/{FIRST.directory}"
     for name in host.disk.listdir(directory):
         host.disk.unlink(f"{directory}/{name}")
     host.disk.fsync_dir(directory)

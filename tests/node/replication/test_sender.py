@@ -24,10 +24,10 @@ async def test_a_failing_follower_is_retried_with_backoff(
     sent: list[int] = []
     ask = Sender._request
 
-    async def noted(self: Sender, method: str, request: Any, kind: Any) -> Any:
+    def noted(self: Sender, method: str, request: Any, *rest: Any) -> None:
         if self._node == "c" and method == "append":
             sent.append(sum(len(item.raw) for item in request.items))
-        return await ask(self, method, request, kind)
+        ask(self, method, request, *rest)
 
     monkeypatch.setattr(Sender, "_request", noted)
     async with world(autojump_clock, "a", "b", "c") as w:

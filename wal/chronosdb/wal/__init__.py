@@ -29,6 +29,8 @@ from chronosdb.wal.errors import (
     WalError,
     WrongLog,
 )
+from chronosdb.wal.journal import Journal
+from chronosdb.wal.journal_replay import with_journal
 from chronosdb.wal.kv import KeyValue
 from chronosdb.wal.layout import DataDir
 from chronosdb.wal.log import Log
@@ -69,6 +71,7 @@ __all__ = [
     "DiskFull",
     "Draft",
     "File",
+    "Journal",
     "KeyValue",
     "LevelKV",
     "Lock",
@@ -101,4 +104,5 @@ __all__ = [
     "WrongLog",
     "crc32c",
     "verify",
+    "with_journal",
 ]

@@ -34,7 +34,9 @@ def encode_group(
     records: list[Record] = []
     lsn, offset, position, ts_ms = point.lsn, point.offset, point.position, point.ts_ms
     for draft in drafts:
-        body = _join(draft)
+        # The fast checksum accepts only bytes. One join (7 µs for 280 KB) is cheaper than a
+        # checksum call and a write buffer per piece, and does not copy a sole bytes object.
+        body = b"".join(draft.body)
         length = HEADER_BYTES + len(body)
         ts_ms = max(draft.ts_ms, ts_ms)
         kind, epoch, offsets, positions = draft.kind, draft.epoch, draft.offsets, draft.positions
@@ -117,14 +119,3 @@ def decode(header: bytes, body: bytes, lsn: int) -> Record:
         raise CorruptRecord(lsn, "invalid header fields; a newer version may have written them")
     view = memoryview(body)
     return Record(lsn, synced_lsn, kind, epoch, ts_ms, offset, offsets, position, positions, view)
-
-
-def _join(draft: Draft) -> bytes:
-    """Return a record's body as one bytes object, copying only if necessary.
-
-    The fast checksum accepts only bytes. One join (7 µs for 280 KB) is cheaper than a checksum call
-    and a write buffer per piece.
-    """
-    if len(draft.body) == 1 and isinstance(draft.body[0], bytes):
-        return draft.body[0]
-    return b"".join(draft.body)

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from chronosdb.wal.codec import body_bytes
+from chronosdb.wal.codec import body_bytes, decode
 from chronosdb.wal.errors import BadCopy, CorruptRecord, UnreadableRecord
 from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND
-from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
-from chronosdb.wal.segment_reader import SegmentReader
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterator, Sequence
@@ -68,12 +66,16 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
     Raises:
         CorruptRecord: iteration reached an incomplete or invalid record.
     """
-    chunk = max(len(data), HEADER_BYTES)
-    for record in _in_memory(data, lsn).scan(lsn, lsn + len(data), chunk):
+    at = 0
+    while at < len(data):
+        header, start = data[at : at + HEADER_BYTES], at + HEADER_BYTES
+        stop = start + body_bytes(header, lsn + at, len(data) - at)
+        record, at = decode(header, data[start:stop], lsn + at), stop
         if point is not None and (why := point.mismatch(record)):
             raise CorruptRecord(record.lsn, why)
         yield record
-        point = record.end
+        if at < len(data):
+            point = record.end
 
 
 def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn: int) -> int:
@@ -95,11 +97,3 @@ def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn
     ):
         end += 1
     return end
-
-
-def _in_memory(data: bytes, lsn: int) -> SegmentReader:
-    def pread(n: int, pos: int) -> bytes:
-        at = pos - SEGMENT_HEADER_BYTES
-        return data[at : at + n]
-
-    return SegmentReader(pread, lsn)

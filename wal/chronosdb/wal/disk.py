@@ -25,6 +25,9 @@ _FULL = frozenset({errno.ENOSPC, errno.EDQUOT})
 class File(Protocol):
     """One open file."""
 
+    #: Whether file descriptors were running low at the open. Such a file is closed after each use.
+    is_scarce: bool
+
     def pread(self, n: int, pos: int) -> bytes:
         """Read `n` bytes at `pos`; return fewer only at the end of the file."""
 

@@ -13,6 +13,7 @@ _EVENT_INDEX = re.compile(r"([0-9]{20})-([0-9]{20})\.events")
 _START_MARK = re.compile(r"([0-9]{20})\.start")
 _CUT_MARK = re.compile(r"([0-9]{20})\.cut")
 _RESET = re.compile(r"([0-9]{20})\.reset")
+_VOID_MARK = re.compile(r"([0-9]{20})-(.+)\.void")
 
 
 def join(directory: str, name: str) -> str:
@@ -23,6 +24,11 @@ def join(directory: str, name: str) -> str:
 def parent(path: str) -> str:
     """Return the parent directory of `path`."""
     return path.rpartition("/")[0] or ("/" if path.startswith("/") else ".")
+
+
+def base_name(path: str) -> str:
+    """Return the last component of `path`."""
+    return path.rpartition("/")[2]
 
 
 def segment_name(base_lsn: int) -> str:
@@ -67,6 +73,17 @@ def cut_mark_path(directory: str, end_lsn: int) -> str:
 def reset_path(directory: str, start_lsn: int) -> str:
     """Return the temporary path of the empty segment that will replace the whole log."""
     return join(directory, f"{start_lsn:020d}.reset")
+
+
+def void_mark_path(directory: str, entry: int, log_name: str) -> str:
+    """Return the path of the empty file that voids a log's journal entries below `entry`."""
+    return join(directory, f"{entry:020d}-{log_name}.void")
+
+
+def void_mark(name: str) -> tuple[int, str] | None:
+    """Parse the entry number and log name from a void mark's name; None for any other name."""
+    match = _VOID_MARK.fullmatch(name)
+    return (int(match[1]), match[2]) if match else None
 
 
 def segment_base(name: str) -> int | None:
@@ -120,11 +137,16 @@ class DataDir:
 
     @property
     def watermarks(self) -> str:
-        """The path of the file that records how far a cluster node's logs had been written.
+        """The path of the file that records how far a node's logs and journal had been written.
 
         A log that ends before its recorded watermark has lost data.
         """
         return join(self.path, "watermarks")
+
+    @property
+    def journal(self) -> str:
+        """The directory of the commit journal. It does not exist after a clean stop."""
+        return join(self.path, "journal")
 
     @property
     def raft(self) -> str:

@@ -2,6 +2,10 @@
 
 One thread at a time may write, while any number of threads use the `ReadableLog` methods. There are
 no locks; log_reader.py explains why that is safe.
+
+Records reach the disk in one of two ways. `append` and `copy` write them, and `sync` makes them
+durable. `stage` and `stage_copy` keep them in memory, the journal (journal.py) makes them durable,
+and the next write or `sync` moves them to the file.
 """
 
 from __future__ import annotations
@@ -34,7 +38,7 @@ from chronosdb.wal.repair import (
     write_in_place,
 )
 from chronosdb.wal.scrub import scrub_step
-from chronosdb.wal.segment import LOG_ID_BYTES, SegmentHeader, create_segment
+from chronosdb.wal.segment import LOG_ID_BYTES, SegmentHeader, create_segment, file_position
 from chronosdb.wal.segment_writer import SegmentWriter
 from chronosdb.wal.sidecar import write_sidecar
 from chronosdb.wal.truncation import (
@@ -69,6 +73,8 @@ class Log(ReadableLog):
         """The recovery report from opening the log."""
         self.on_synced: Callable[[int], None] | None = None
         """Called by `sync` with the new `synced_lsn`, in the writing thread."""
+        self.on_discard: Callable[[], None] = lambda: None
+        """Called before a truncation or reset, when the files hold all records durably."""
         self._fail_stop = FailStop(directory)
         self._log_id = found.headers[-1].log_id
         self._index = found.index
@@ -78,6 +84,8 @@ class Log(ReadableLog):
         super().__init__(LogReader(disk, directory, view, options))
         # Invariant: the log is durable below this LSN, which is <= end_lsn.
         self._synced_lsn = min(found.proven_lsn, found.tail.lsn)
+        # Invariant: the same without the journal's help, so this is <= _synced_lsn.
+        self._flushed_lsn = self._synced_lsn
         self._segment: SegmentWriter | None = None
         # The epoch of the last record, or None if not yet read.
         self._last_epoch: int | None = None
@@ -142,13 +150,21 @@ class Log(ReadableLog):
 
     @property
     def synced_lsn(self) -> int:
-        """The LSN below which the log is durable."""
+        """The LSN below which the log is durable, in its files or in the journal."""
         return self._synced_lsn
+
+    @property
+    def flushed_lsn(self) -> int:
+        """The LSN below which the log's own files are durable."""
+        return self._flushed_lsn
 
     @property
     def reserved_bytes(self) -> int:
         """The bytes that can be appended without allocating space or starting a segment."""
-        return 0 if self._segment is None else self._segment.reserved
+        if self._segment is None:
+            return 0
+        staged = self._reader.staged
+        return self._segment.reserved - (0 if staged is None else len(staged[2]))
 
     @property
     def has_deferred_repair(self) -> bool:
@@ -236,8 +252,57 @@ class Log(ReadableLog):
                 break
         return records[:done]
 
+    def can_stage(self, nbytes: int) -> bool:
+        """Return whether all records are durable, and `nbytes` more fit into reserved space."""
+        return (
+            self._synced_lsn == self._reader.view.tail.lsn
+            and nbytes <= self.reserved_bytes
+            and self._fail_stop.error is None
+        )
+
+    def stage(self, drafts: Sequence[Draft]) -> tuple[list[Record], bytes]:
+        """Append records in memory only, if `can_stage` allows it; also return them encoded."""
+        buffers, records, tail = encode_group(drafts, self._reader.view.tail, self._synced_lsn)
+        raw = b"".join(buffers)
+        self._stage(raw, records, tail)
+        return records, raw
+
+    def stage_copy(self, raw: bytes) -> list[Record] | None:
+        """Append encoded records in memory only, if `can_stage` allows it.
+
+        Return None if they need `copy`, because they begin a segment or follow an unread record.
+        They must be durable in the journal before the next write, for the reason given in `copy`.
+
+        Raises:
+            BadCopy: the records are invalid or do not continue this log; nothing was changed.
+        """
+        if self._last_epoch is None:
+            return None
+        records = records_in(raw, self._reader.view.tail, self._last_epoch)
+        for record in records:
+            if record.kind == SEAL_KIND:
+                return None
+        self._stage(raw, records, records[-1].end)
+        return records
+
+    def confirm(self, lsn: int) -> None:
+        """Note that the journal durably holds the staged records below `lsn`."""
+        self._synced_lsn = max(self._synced_lsn, lsn)
+
+    def flush(self) -> None:
+        """Sync the log and close its files until their next use. Does nothing if it is closed.
+
+        Raises:
+            LogFailed: a write or fsync failed, now or earlier.
+        """
+        self._fail_stop.check()
+        if self._segment is not None:
+            self.sync()
+            self._segment.close()
+            self.release_files()
+
     def sync(self) -> None:
-        """Make all appended records durable.
+        """Make all records durable in the log's own files.
 
         Raises:
             LogFailed: a write or fsync failed, now or earlier. An fsync is never retried, because
@@ -245,13 +310,13 @@ class Log(ReadableLog):
         """
         segment = self._writer()
         end_lsn = self.end_lsn
-        if self._synced_lsn == end_lsn:
+        if self._flushed_lsn == end_lsn:
             return
         with self._fail_stop.watch():
             segment.sync()
             if self.on_synced is not None:
                 self.on_synced(end_lsn)
-        self._synced_lsn = end_lsn
+        self._synced_lsn = self._flushed_lsn = end_lsn
 
     def drop_before(self, lsn: int) -> None:
         """Delete every segment that ends at or below `lsn`, except the last segment.
@@ -267,6 +332,8 @@ class Log(ReadableLog):
         first_kept = self._reader.view.at(lsn)
         if first_kept <= 0:
             return
+        if self._flushed_lsn < self._synced_lsn:
+            self.sync()  # Later records may replace the deleted ones, and the journal may be lost.
         with self._fail_stop.watch():
             start = self._reader.view.segments[first_kept].start
             mark_start(self.disk, self.directory, start.lsn)
@@ -294,6 +361,7 @@ class Log(ReadableLog):
             self.sync()
             return
         view = self._reader.view_up_to(lsn)
+        self._leave_journal()
         with self._fail_stop.watch():
             mark_cut(self.disk, self.directory, lsn)
         self._resume_with(segment, view)
@@ -309,6 +377,7 @@ class Log(ReadableLog):
                 opened again.
         """
         segment = self._writer()
+        self._leave_journal()
         with self._fail_stop.watch():
             begin_reset(self.disk, self.directory, SegmentHeader(self._log_id, start))
         index = SparseIndex(start.lsn, self.options.index_interval_bytes)
@@ -319,6 +388,7 @@ class Log(ReadableLog):
         """Verify a few records from `lsn` on, bypassing the page cache; return the next LSN.
 
         Any thread may call this. Verification stops at the record boundary `stop_lsn` or earlier.
+        Staged records are skipped, because the file does not hold them yet.
 
         Raises:
             CorruptRecord: the record at `lsn`, or the segment header before it, is corrupt.
@@ -326,6 +396,11 @@ class Log(ReadableLog):
             OSError: the segment cannot be read now.
         """
         header, end_lsn = self._segment_at(lsn)
+        if (staged := self._reader.staged) is not None:
+            staged_lsn = staged[0] + staged[1] - file_position(0, 0)
+            if lsn >= staged_lsn:
+                return stop_lsn
+            end_lsn = min(end_lsn, staged_lsn)
         path = layout.segment_path(self.directory, header.start.lsn)
         return scrub_step(self.disk, path, header, lsn, min(stop_lsn, end_lsn))
 
@@ -390,13 +465,14 @@ class Log(ReadableLog):
         segment, self._segment = self._segment, None
         try:
             if segment is not None and self.failed is None:
+                self._write_staged(segment)
                 if self._tail_repair is not None and self._tail_repair[0] is self._reader.view:
                     self._tail_repair[1]()
                 with self._fail_stop.watch():
                     self._seal(segment)
         except DiskFull:
             # The records are durable; only the sidecar did not fit.
-            assert self._synced_lsn == self.end_lsn
+            assert self._flushed_lsn == self.end_lsn
         finally:
             if segment is not None:
                 segment.close()
@@ -435,8 +511,16 @@ class Log(ReadableLog):
             segment.trim()
             self.disk.fsync_dir(self.directory)
             clear_cut_marks(self.disk, self.directory, files)
+            segment.close()
         self._segment = segment
-        self._synced_lsn = self.end_lsn
+        self._synced_lsn = self._flushed_lsn = self.end_lsn
+
+    def _leave_journal(self) -> None:
+        """Make the journal's entries of this log unnecessary, and then have them voided."""
+        if self._flushed_lsn < self._synced_lsn:
+            self.sync()
+        with self._fail_stop.watch():
+            self.on_discard()
 
     def _resume_with(self, segment: SegmentWriter, view: View) -> None:
         """Finish truncating or emptying the log, then resume writing.
@@ -446,7 +530,7 @@ class Log(ReadableLog):
         """
         segment.close()
         self._segment = None
-        self._synced_lsn = min(self._synced_lsn, view.tail.lsn)
+        self._synced_lsn = self._flushed_lsn = min(self._flushed_lsn, view.tail.lsn)
         self._last_epoch = None
         index = view.segments[-1].index
         assert index is not None
@@ -471,6 +555,24 @@ class Log(ReadableLog):
         self._last_epoch = last.epoch
         # Last, because it makes the records visible to the reading threads.
         self._reader.advance(last.end)
+
+    def _stage(self, raw: bytes, records: Sequence[Record], tail: Point) -> None:
+        reader = self._reader
+        if reader.staged is None:
+            assert self._segment is not None
+            base_lsn = self._segment.base_lsn
+            reader.staged = base_lsn, file_position(base_lsn, records[0].lsn), bytearray(raw)
+        else:
+            reader.staged[2].extend(raw)
+        self._index.extend(records)
+        self._last_epoch = records[-1].epoch
+        reader.advance(tail)
+
+    def _write_staged(self, segment: SegmentWriter) -> None:
+        if (staged := self._reader.staged) is not None:
+            with self._fail_stop.watch():
+                segment.write([bytes(staged[2])], len(staged[2]))
+            self._reader.staged = None
 
     def _copy_piece(self, raw: bytes, records: Sequence[Record], first: int) -> int:
         """Write as many records from index `first` as fit in one write; return the next index.
@@ -502,8 +604,9 @@ class Log(ReadableLog):
             segment.reserve(nbytes, lambda: self.spendable(emergency=emergency))
 
     def _open_segment(self, base_lsn: int) -> SegmentWriter:
-        file = self.disk.open(layout.segment_path(self.directory, base_lsn), create=False)
-        return SegmentWriter(file, base_lsn, self.end_lsn, self.options)
+        path = layout.segment_path(self.directory, base_lsn)
+        open_file = partial(self.disk.open, path, create=False)
+        return SegmentWriter(open_file, base_lsn, self.end_lsn, self.options)
 
     def _roll(self, sealed: SegmentWriter) -> SegmentWriter:
         """Seal the current segment, making it durable, and then start a new one.
@@ -524,7 +627,7 @@ class Log(ReadableLog):
         """Cut preallocated space off the last segment, sync it, and write its index file."""
         end_lsn = self.end_lsn
         segment.trim()
-        self._synced_lsn = end_lsn
+        self._synced_lsn = self._flushed_lsn = end_lsn
         write_sidecar(self.disk, self.directory, segment.base_lsn, self._index, end_lsn)
         # Readers must not write these: racing with a truncation, they could store a stale one.
         for start, end, index in self._reader.rebuilt_sidecars():
@@ -540,8 +643,9 @@ class Log(ReadableLog):
         return self.disk.free_bytes(self.directory) - kept
 
     def _writer(self) -> SegmentWriter:
-        """Return the active segment's writer, or raise if the log is not writable."""
+        """Write the staged records and return the segment's writer; raise if there is none."""
         self._fail_stop.check()
         if self._segment is None:
             raise LogClosed(f"log {self.directory} is closed or read-only")
+        self._write_staged(self._segment)
         return self._segment

@@ -58,6 +58,9 @@ class LogReader:
         self._sealed_index = lru_cache(options.open_files_max)(self._load_index)
         # Invariant: replaced whole, and only by the writer.
         self.view = view
+        # Records at the end of the log that its file does not hold yet: the segment's base LSN,
+        # their file position, and their bytes. Invariant: only extended, or replaced whole.
+        self.staged: tuple[int, int, bytearray] | None = None
         # The latest read failure. Set by any thread, cleared after repair.
         self.corruption: CorruptRecord | None = None
         # The LSN of that failure, kept until the scrubber takes it.
@@ -142,6 +145,12 @@ class LogReader:
         return self._find_in_view(lambda view: self._before(view, view.tail.lsn))
 
     def raw(self, lsn: int, max_bytes: int, stop_lsn: int | None) -> bytes:
+        if (staged := self.staged) is not None and stop_lsn is None:
+            base_lsn, at, data = staged
+            start, stop = lsn - base_lsn + SEGMENT_HEADER_BYTES - at, len(data)
+            # These bytes never left the memory, so they need no verification.
+            if 0 <= start < stop <= start + max_bytes:
+                return bytes(data[start:stop])
         return self._find_in_view(lambda view: self._raw(view, lsn, max_bytes, stop_lsn))
 
     def unchecked(self, n: int, lsn: int) -> bytes:
@@ -379,6 +388,13 @@ class LogReader:
         return SegmentReader(partial(self._pread, base_lsn), base_lsn)
 
     def _pread(self, base_lsn: int, n: int, pos: int) -> bytes:
+        staged = self.staged
+        if staged is not None and staged[0] == base_lsn and pos + n > staged[1]:
+            _, at, data = staged
+            if pos >= at:
+                return bytes(data[pos - at : pos - at + n])
+            head = self._pread(base_lsn, at - pos, pos)
+            return head + data[: n - len(head)] if len(head) == at - pos else head
         lsn = base_lsn + pos - SEGMENT_HEADER_BYTES
         return self._with_file(base_lsn, lsn, lambda file: file.pread(n, pos))
 
@@ -387,7 +403,10 @@ class LogReader:
         if self._closed:
             raise LogClosed(f"log {self.directory} is closed")
         try:
-            return operation(self._file(base_lsn))
+            file = self._file(base_lsn)
+            if file.is_scarce:
+                self.release_files()
+            return operation(file)
         except OSError as error:
             if error.errno in {EMFILE, ENFILE}:
                 raise OutOfFiles(

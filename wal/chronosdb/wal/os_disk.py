@@ -9,6 +9,7 @@ import errno
 import fcntl
 import mmap
 import os
+import resource
 import sys
 from contextlib import closing, suppress
 from pathlib import Path
@@ -27,6 +28,8 @@ _DIRECT: int = getattr(os, "O_DIRECT", 0)
 # Appends to a file wait for a direct read of it, so one read is kept short.
 _DIRECT_BYTES = 256 * 1024
 _STAT_BLOCK_BYTES = 512
+#: Files stay open between uses only within the first quarter of the process's descriptors.
+_KEPT_SHARE = 4
 _CANNOT_ALLOCATE = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
 #: FS_IOC_GETVERSION of 64-bit Linux: reads an inode's generation number.
 _GET_GENERATION = 0x80087601
@@ -38,6 +41,8 @@ class OsFile:
 
     def __init__(self, fd: int) -> None:
         self._fd = fd
+        # The system hands out the lowest free number, so all below this one are in use.
+        self.is_scarce = 0 <= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _KEPT_SHARE <= fd
 
     def __del__(self) -> None:
         self.close()

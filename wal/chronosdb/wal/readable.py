@@ -51,24 +51,29 @@ class ReadableLog:
         return self._reader.start.offset
 
     @property
+    def last_base_lsn(self) -> int:
+        """The LSN at which the last segment begins."""
+        return self._reader.view.segments[-1].start.lsn
+
+    @property
     def end_lsn(self) -> int:
         """LSN of the next record."""
-        return self._reader.tail.lsn
+        return self._reader.view.tail.lsn
 
     @property
     def next_offset(self) -> int:
         """The next event offset."""
-        return self._reader.tail.offset
+        return self._reader.view.tail.offset
 
     @property
     def next_position(self) -> int:
         """The next delivery position: the sequence number that an event gets when it fires."""
-        return self._reader.tail.position
+        return self._reader.view.tail.position
 
     @property
     def last_ts_ms(self) -> int:
         """Time of the last record; 0 in an empty log."""
-        return self._reader.tail.ts_ms
+        return self._reader.view.tail.ts_ms
 
     def segments(self) -> list[SegmentInfo]:
         """Return all segments, oldest first. There is at least one."""
@@ -78,7 +83,7 @@ class ReadableLog:
     def release_files(self) -> None:
         """Close the files cached for reading; later reads reopen them. Safe at any time.
 
-        An idle log then holds only one descriptor, which matters with thousands of logs.
+        An idle log then holds no descriptor, which matters with thousands of logs.
         """
         self._reader.release_files()
 

@@ -6,11 +6,9 @@ timestamps never decrease.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from collections.abc import Sequence
 
-if TYPE_CHECKING:
-    from collections.abc import Sequence
+from msgspec import Struct
 
 # The size of a record header; codec.py defines the layout.
 HEADER_BYTES = 64
@@ -22,8 +20,7 @@ _U32 = 1 << 32
 _I63 = 1 << 63
 
 
-@dataclass(frozen=True, slots=True)
-class Draft:
+class Draft(Struct, frozen=True, gc=False):
     """A record that has not been appended yet.
 
     The buffers in `body` are stored contiguously. `offsets` is the number of events that the record
@@ -42,11 +39,13 @@ class Draft:
     epoch: int = 0
 
     def __post_init__(self) -> None:
+        # One comparison checks all three counts: a negative number has every high bit set.
+        counts = self.offsets | self.positions | self.epoch
         if not 1 <= self.kind < _U16:
             raise ValueError(f"record kind must be 1..65535, not {self.kind}")
         if not -_I63 <= self.ts_ms < _I63:
             raise ValueError(f"ts_ms must fit 64 bits, not {self.ts_ms}")
-        if not (0 <= self.offsets < _U32 and 0 <= self.positions < _U32 and 0 <= self.epoch < _U32):
+        if not 0 <= counts < _U32:
             raise ValueError(
                 "a record's event counts and epoch must fit 32 bits and not be negative; got "
                 f"offsets={self.offsets}, positions={self.positions}, epoch={self.epoch}"
@@ -58,8 +57,7 @@ class Draft:
         return HEADER_BYTES + sum(map(len, self.body))
 
 
-@dataclass(frozen=True, slots=True)
-class Point:
+class Point(Struct, frozen=True, gc=False):
     """A record boundary: the LSN, event offset and delivery position of the next record."""
 
     lsn: int
@@ -83,8 +81,7 @@ class Point:
     misfit = mismatch  # Former name, kept for compatibility.
 
 
-@dataclass(frozen=True, slots=True)
-class Record:
+class Record(Struct, frozen=True, gc=False):
     """A stored log record.
 
     `lsn` is the record's byte address in the log. `synced_lsn` is how far the log was durable when

@@ -46,6 +46,7 @@ class SegmentWriter:
         "_file",
         "_filled",
         "_first",
+        "_open_file",
         "_options",
         "_reserves",
         "_size",
@@ -53,8 +54,11 @@ class SegmentWriter:
         "base_lsn",
     )
 
-    def __init__(self, file: File, base_lsn: int, end_lsn: int, options: LogOptions) -> None:
-        self._file = file
+    def __init__(
+        self, open_file: Callable[[], File], base_lsn: int, end_lsn: int, options: LogOptions
+    ) -> None:
+        self._open_file = open_file
+        self._file: File | None = None
         self.base_lsn = base_lsn
         self._options = options
         # File positions: records end at _end, reserved space at _allocated.
@@ -93,7 +97,7 @@ class SegmentWriter:
             return
         limit = self._size - self._allocated
         n = allocation(need, self._step, limit, spendable())
-        self._reserves = self._reserves and self._file.allocate(self._allocated, n)
+        self._reserves = self._reserves and self._opened().allocate(self._allocated, n)
         self._allocated += n if self._reserves else need
         self._step = min(2 * self._step, self._options.allocate_max_bytes)
 
@@ -109,21 +113,24 @@ class SegmentWriter:
         if end > self._filled and nbytes <= _SMALL_WRITE_BYTES:
             zeros = _ZEROS[: max(0, min(self._end - self._first, self._allocated - end))]
             buffers, self._filled = [*buffers, zeros], end + len(zeros)
-        self._file.pwrite(buffers, self._end)
+        self._opened().pwrite(buffers, self._end)
         self._end = end
         self._allocated = max(self._allocated, self._end)
 
     def sync(self) -> None:
         """Make all writes durable."""
-        self._file.fdatasync()
+        file = self._opened()
+        file.fdatasync()
+        if file.is_scarce:
+            self.close()
 
     def trim(self) -> None:
         """Truncate the file after the last record, and sync."""
-        size = self._file.size()
+        size = self._opened().size()
         assert size >= self._end, f"the file lost {self._end - size} bytes while it was open"
         if size > self._end:
-            self._file.truncate(self._end)
-        self._file.fdatasync()
+            self._opened().truncate(self._end)
+        self.sync()
         self._allocated = self._filled = self._end
 
     def rewrite(self, from_lsn: int) -> None:
@@ -134,11 +141,18 @@ class SegmentWriter:
         """
         pos = file_position(self.base_lsn, max(from_lsn, self.base_lsn))
         while pos < self._end:
-            data = self._file.pread(min(_REWRITE_BYTES, self._end - pos), pos)
+            data = self._opened().pread(min(_REWRITE_BYTES, self._end - pos), pos)
             assert data, "the segment file is shorter than its records"
-            self._file.pwrite([data], pos)
+            self._opened().pwrite([data], pos)
             pos += len(data)
 
     def close(self) -> None:
-        """Close the file without syncing."""
-        self._file.close()
+        """Close the file without syncing. The next use opens it again."""
+        file, self._file = self._file, None
+        if file is not None:
+            file.close()
+
+    def _opened(self) -> File:
+        if self._file is None:
+            self._file = self._open_file()
+        return self._file

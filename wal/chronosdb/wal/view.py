@@ -6,6 +6,8 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
+from msgspec import Struct
+
 if TYPE_CHECKING:
     from chronosdb.wal.index import SparseIndex
     from chronosdb.wal.record import Point
@@ -20,8 +22,7 @@ class Segment:
     """Set only for the last segment. A sealed segment's index is loaded on demand."""
 
 
-@dataclass(frozen=True, slots=True)
-class View:
+class View(Struct, frozen=True):
     """An immutable snapshot of a log's list of segments and its end."""
 
     # Invariant: not empty; in LSN order; the last one ends at the tail.

@@ -63,6 +63,8 @@ class Attachment:
         self.subscription = subscription
         #: The runs and response future of each Ack that is queued but not yet encoded.
         self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
+        #: The futures of those that a caller waits for.
+        self._awaited: set[ResponseFuture] = set()
         #: The amount of the Credit message that is queued but not yet encoded.
         self._granting = 0
 
@@ -104,8 +106,13 @@ class Attachment:
             lambda request: m.Recall(request, self.subscription, count)
         )
 
-    def ack(self, source: Source, runs: list[Run]) -> list[ResponseFuture]:
-        """Queue ack requests for ranges of events, and return one response future per request."""
+    def ack(
+        self, source: Source, runs: list[Run], *, background: bool = False
+    ) -> list[ResponseFuture]:
+        """Queue ack requests for ranges of events, and return one response future per request.
+
+        The node may delay its response to a request that holds only `background` acks.
+        """
         replies = []
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
@@ -114,6 +121,8 @@ class Attachment:
                 queued, reply = self._queue_ack(source)
             queued += part
             replies.append(reply)
+            if not (background or reply.resolved):
+                self._awaited.add(reply)
         return replies
 
     def nack(
@@ -192,7 +201,10 @@ class Attachment:
             if (current := self._queued_acks.get(source)) and current[0] is queued:
                 del self._queued_acks[source]
             runs = encode_runs(merged(queued))
-            return m.Ack(request, self.subscription, source.partition, runs, source.since_ms)
+            background = reply not in self._awaited
+            self._awaited.discard(reply)
+            partition, since_ms = source
+            return m.Ack(request, self.subscription, partition, runs, since_ms, background)
 
         reply = self.connection.send_deferred(make)
         if not reply.resolved:  # A request that failed immediately is never encoded.

@@ -42,7 +42,7 @@ class BackgroundAcks:
         if attachment is None:
             self._postpone(source, [run])
             return
-        [reply] = attachment.ack(source, [run])
+        [reply] = attachment.ack(source, [run], background=True)
         if (runs := self._sent.get(reply)) is not None:
             runs.append(run)
         else:

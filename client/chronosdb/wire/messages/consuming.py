@@ -121,6 +121,8 @@ class Ack(Request[Done], frozen=True, array_like=True, tag=34):
     partition: PartitionId
     runs: memoryview
     since_ms: Millis = 0
+    #: Nothing waits for the response, so the node may commit the ack together with later writes.
+    background: bool = False
 
 
 class Nack(Request[Done], frozen=True, array_like=True, tag=35):

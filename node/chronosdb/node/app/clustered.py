@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 from typing import Final
 
@@ -11,6 +11,7 @@ import msgspec
 import trio
 
 from chronosdb.node.api.backend import Administration
+from chronosdb.node.app.journaling import start_journal
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.replicated_partitions import ReplicatedPartitions, assignment_of
 from chronosdb.node.configuration.config import Config
@@ -30,6 +31,7 @@ from chronosdb.node.groups.reporter import Reporter
 from chronosdb.node.health.overview import LocalStatus, Overview
 from chronosdb.node.health.replicas import corrupt_replicas, replica_sizes, unserved_partitions
 from chronosdb.node.health.storage import StorageCheck
+from chronosdb.node.integrity.journal import JournalKeeper
 from chronosdb.node.integrity.monitor import QuarantineMonitor
 from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.metadata.metadata import Cluster, Metadata
@@ -94,6 +96,8 @@ class ClusterMode:
         self._quarantine = QuarantineMonitor(env, data_dir.partitions)
         self.metadata = metadata = Metadata(env, directory, me, cluster, self._guard)
         self._finalizer = Finalizer(env, config, metadata, cluster)
+        keeper, on_loss = JournalKeeper(env.disk, data_dir, watermarks), partial(_note_loss, fences)
+        start_journal(keeper, opener, self._finalizer, on_loss, standalone=False)
         self.controller = Controller(env, me, metadata, calls, options)
         self.heartbeats = HeartbeatSender(
             env, me, metadata=metadata, calls=calls, controller=self.controller, options=options
@@ -103,6 +107,7 @@ class ClusterMode:
         self.replica_manager = ReplicaManager(
             env,
             me,
+            loop=opener.loop,
             calls=calls,
             peers=cluster.peers,
             fences=fences,
@@ -374,6 +379,16 @@ class ClusterMode:
             identity.topic, identity.topic_id, index, base.version, isr
         )
         return None if topic is None else assignment_of(topic, index)
+
+
+def _note_loss(fences: Fences, logs: Collection[str], why: str) -> None:
+    logger.warning(
+        "the journal cannot be replayed in full (%s); %d replicas may have lost records, and do"
+        " not count in elections until they have caught up",
+        why,
+        len(logs),
+    )
+    fences.mark_incomplete(*logs)
 
 
 def _controller_options(config: Config) -> ControllerOptions:

@@ -58,6 +58,7 @@ from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
+from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import (
     Environment,
     Listeners,
@@ -151,6 +152,7 @@ class Node:
                 opener = PartitionOpener(env, data_dir, views, _partition_defaults(config))
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(env.clock.watch)
+                    nursery.start_soon(opener.loop.run)
                     self._tls.start_reloading(nursery)
                     if config.http is not None:
                         with address_in_errors(str(config.http)):
@@ -191,7 +193,9 @@ class Node:
         bound = bound_address(listeners[0], str(config.listen))
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
-        server = self._server(identity, "" if mode.fanout.standalone else address)
+        server = self._server(
+            identity, "" if mode.fanout.standalone else address, opener.loop.senders
+        )
         backend = self._backend(identity, mode, broker, server)
         self.service = self._health.service = Service(backend, self._authenticator(mode, backend))
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
@@ -230,6 +234,7 @@ class Node:
                 scheduler.stop()
                 broker.stop()
                 await drained.wait()
+                await opener.loop.close()
                 server.stop("the node is shutting down")
                 await ended.wait()
             if timeout.cancelled_caught:
@@ -327,7 +332,7 @@ class Node:
             RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
         )
 
-    def _server(self, identity: Identity, address: str) -> Server:
+    def _server(self, identity: Identity, address: str, turns: Agenda) -> Server:
         """Build the server that accepts client connections.
 
         `address` is the address advertised to clients. It is empty on a standalone node.
@@ -352,7 +357,7 @@ class Node:
 
         def connect(stream: Stream) -> Connection:
             assert self.service is not None
-            return Connection(stream, self.service, welcome, options)
+            return Connection(stream, self.service, welcome, options, turns)
 
         return Server(connect, config.max_connections)
 

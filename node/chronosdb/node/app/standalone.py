@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from functools import partial
 
 import trio
 
 from chronosdb.node.api.backend import Administration
+from chronosdb.node.app.journaling import start_journal
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.standalone_partitions import StandalonePartitions
 from chronosdb.node.configuration.config import Config
@@ -15,6 +17,8 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.owners import StandaloneOwners
 from chronosdb.node.health.overview import LocalStatus, Overview
 from chronosdb.node.health.storage import StorageCheck
+from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.metric import Metric
@@ -23,6 +27,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget, StandaloneTarget
 from chronosdb.raft import BumpEpochs, RegisterNode
+from chronosdb.wal import DataDir
 
 
 class StandaloneMode:
@@ -47,6 +52,10 @@ class StandaloneMode:
             env, directory, opener.defaults, self.metadata, self.partition_manager, self._log_sizes
         )
         self._finalizer = Finalizer(env, config, self.metadata)
+        data_dir = DataDir(config.data_dir)
+        keeper = JournalKeeper(env.disk, data_dir, Watermarks(env.disk, data_dir.watermarks))
+        on_loss = partial(refuse_loss, data_dir)
+        start_journal(keeper, opener, self._finalizer, on_loss, standalone=True)
 
     def administration(self) -> Administration:
         overview = Overview(

@@ -29,8 +29,8 @@ from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for

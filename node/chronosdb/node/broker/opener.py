@@ -16,6 +16,7 @@ from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.views.dedup_memory import DedupMemory
 from chronosdb.node.partition.views.state import saved_meta
 from chronosdb.node.partition.views.timer_memory import TimerMemory
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, TopicInfo
@@ -54,6 +55,7 @@ class PartitionOpener:
             defaults.timer_bytes, DedupMemory(defaults.filter_bytes), wheel_size=defaults.wheel_size
         )
         self.node_counters = NodeCounters()
+        self.loop = CommitLoop(env, self.node_counters.disk)
         self.defaults = defaults
         #: Called with deliveries that exhausted their attempts. Set before opening a partition.
         self.on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None]
@@ -63,6 +65,7 @@ class PartitionOpener:
         self._timer_memory.join(identity.directory)
         return OpenPartition(
             env=self._env,
+            loop=self.loop,
             identity=identity,
             directory=self._data_dir.partition(identity.directory),
             views=self._views,

@@ -31,9 +31,9 @@ from chronosdb.node.partition.writing import failed_effects
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import fanout_messages as f
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import Draft
 from chronosdb.wire.effects import Effects

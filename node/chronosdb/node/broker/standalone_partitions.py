@@ -130,10 +130,14 @@ class StandalonePartitions(PartitionManager):
         """Open a partition, signal that it is ready, and run it until it is stopped."""
         identity = PartitionId(info.name, info.id, index)
         async with self._opening:
-            partition = await self._env.threads.run(self._opener.opening(identity, info).open)
+            plan = self._opener.opening(identity, info)
+            partition = plan.serve(await self._env.threads.run(plan.open_replica, None))
         await self.hooks.on_opened(partition)
+        began = trio.Event()
+        partition.begin_epoch(self._node_id, info.epochs[index], lambda _: began.set())
         async with trio.open_nursery() as nursery:
-            await nursery.start(partition.run, self._node_id, info.epochs[index])
+            await nursery.start(partition.serve)
+            await began.wait()
             self._partitions[info.id, index] = partition
             self.hooks.on_led(partition)
             if self._stopping.is_set():

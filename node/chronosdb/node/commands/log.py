@@ -1,10 +1,12 @@
-"""`chronos log`: read partition logs on disk without changing them, even while a node runs."""
+"""`chronos log`: read partition logs on disk, even while a node runs, and replay a journal."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from dataclasses import asdict
+from functools import partial
 from itertools import islice
+from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -13,6 +15,8 @@ from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted, json_line
 from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time
+from chronosdb.node.datadir.bootstrap import bootstrap_record_path
+from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
 from chronosdb.node.integrity.quarantine import (
     ASIDE,
     TAIL,
@@ -22,10 +26,12 @@ from chronosdb.node.integrity.quarantine import (
     read_manifest,
 )
 from chronosdb.node.integrity.republish import Report, Republisher
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.removal import is_being_removed
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.wal import (
+    DataDir,
     Disk,
     Log,
     LogCorrupt,
@@ -36,6 +42,7 @@ from chronosdb.wal import (
     WalError,
     layout,
     verify,
+    with_journal,
 )
 
 #: Maximum depth of a log in a data directory: [worker-<n>/]partitions/<topic id>-<partition>.
@@ -60,7 +67,7 @@ def verify_logs(app: App, directory: str) -> None:
     Exits with code 1 if a log is corrupt. If the node is running, a write in progress may be
     reported as torn bytes.
     """
-    disk = OsDisk()
+    disk = with_journal(OsDisk())
     logs = _logs_or_fail(disk, directory)
     sizes = {path: _log_bytes(disk, path) for path in logs}
     reports: list[VerifyReport] = []
@@ -70,6 +77,10 @@ def verify_logs(app: App, directory: str) -> None:
             if report is not None:
                 reports.append(report)
             advance(sizes[path], path)
+    for path in _journals_of(disk, logs):
+        if (report := _verify(disk, path)) is not None and not report.ok:
+            logs.append(path)
+            reports.append(report)
     for report in reports:
         if app.json:
             app.output.json({**asdict(report), "ok": report.ok})
@@ -97,7 +108,7 @@ def dump(
     app: App, directory: str, from_offset: int | None, limit: int | None, *, payload: bool
 ) -> None:
     """Print the records of the log in DIR, one per line."""
-    disk = OsDisk()
+    disk = with_journal(OsDisk())
     path = _one_log(disk, directory)
     as_line = json_line if app.json else _as_text
     try:
@@ -123,7 +134,7 @@ def republish(app: App, directory: str, topic: str | None) -> None:
     and reschedules are reapplied. It is safe to rerun after an interruption. Exits with code 1 if
     the cluster rejects an event.
     """
-    disk = OsDisk()
+    disk = with_journal(OsDisk())
     chosen = _to_republish(disk, directory, topic)
     if not chosen and not app.json:
         app.output.text([f"no quarantined log in {directory} awaits republishing"])
@@ -155,6 +166,43 @@ def republish(app: App, directory: str, topic: str | None) -> None:
             " `chronos log dump --payload`. To give up on these events and clear the node's alert,"
             " move the quarantined log out of the data directory"
         )
+
+
+@log.command()
+@click.argument("directory", metavar="DATA_DIR", type=_DIRECTORY)
+@click.option(
+    "--accept-loss",
+    is_flag=True,
+    help="Replay what a damaged journal still holds, and give up the rest.",
+)
+@pass_app
+def replay(app: App, directory: str, *, accept_loss: bool) -> None:
+    """Move the journal of a stopped standalone node into its logs.
+
+    A node does this when it starts, but refuses to if its journal is damaged. With --accept-loss,
+    events and acks of the last minute before the crash may be gone. A cluster node needs no such
+    command: it restores its replicas from the other nodes.
+    """
+    disk, data_dir = OsDisk(), DataDir(directory)
+    if not disk.exists(data_dir.partitions) or disk.exists(bootstrap_record_path(data_dir)):
+        raise Failure(f"{directory} is not the data directory of a standalone node")
+
+    def note_loss(_logs: Collection[str], why: str) -> None:
+        app.output.note(f"acknowledged records may be lost: {why}")
+
+    try:
+        lock = disk.lock(data_dir.lock)
+        try:
+            keeper = JournalKeeper(disk, data_dir, Watermarks(disk, data_dir.watermarks))
+            count = keeper.replay(note_loss if accept_loss else partial(refuse_loss, data_dir))
+        finally:
+            lock.release()
+    except WalError as error:
+        raise Failure(str(error)) from None
+    if app.json:
+        app.output.json({"directory": directory, "logs": count})
+    else:
+        app.output.text([f"replayed the journal into {counted(count, 'log')}"])
 
 
 def _to_republish(disk: Disk, directory: str, topic: str | None) -> dict[str, Manifest]:
@@ -191,6 +239,9 @@ def find_logs(disk: Disk, directory: str, depth: int = _DEPTH_MAX) -> list[str]:
         return []
     if any(layout.segment_base(name) is not None for name in names):
         return [directory]
+    if disk.exists(DataDir(directory).partitions):
+        journal = DataDir(directory).journal
+        names = [name for name in names if not layout.join(directory, name).startswith(journal)]
     if depth == 0:
         return []
     inner = (find_logs(disk, layout.join(directory, name), depth - 1) for name in names)
@@ -201,6 +252,11 @@ def find_live_logs(disk: Disk, directory: str) -> list[str]:
     """Return the log directories in use, omitting quarantined logs and copies of truncated data."""
     names = {path: path.rpartition("/")[2] for path in find_logs(disk, directory)}
     return [path for path, name in names.items() if ASIDE not in name and TAIL not in name]
+
+
+def _journals_of(disk: Disk, logs: list[str]) -> list[str]:
+    data_dirs = dict.fromkeys(str(Path(path).absolute().parent.parent) for path in logs)
+    return list(filter(disk.exists, (DataDir(path).journal for path in data_dirs)))
 
 
 def _logs_or_fail(disk: Disk, directory: str) -> list[str]:

@@ -43,8 +43,8 @@ from chronosdb.node.replication.messages import (
     decode,
     encode,
 )
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import NodeState, SetNodeState
 
 logger = logging.getLogger(__name__)

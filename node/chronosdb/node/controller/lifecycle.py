@@ -20,8 +20,8 @@ from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.replication.messages import BadMessage, decode, encode
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import NodeState, RegisterIncarnation
 from chronosdb.wire.errors import ChronosError
 

@@ -25,7 +25,7 @@ from chronosdb.node.groups.reports import (
 )
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.rpc import RpcEndpoint
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import GroupInfo, NodeState, PutAssignment, TopicInfo
 from chronosdb.raft.limits import COMMAND_BYTES_MAX
 from chronosdb.wire.errors import ChronosError

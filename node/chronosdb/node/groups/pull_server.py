@@ -17,8 +17,8 @@ from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, PullMode, SettleLeases
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
 

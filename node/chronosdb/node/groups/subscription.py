@@ -46,11 +46,17 @@ class Subscription(Member):
         self.gone = False
         #: The partitions that currently deliver to this member.
         self.partitions: list[Partition] = []
+        #: The dispatchers that wait for this member, as an ordered set.
+        self._waiting: dict[Callable[[], None], None] = {}
 
     @override
     def capacity(self) -> int:
         """Return how many more events the consumer may be sent; 0 while its connection is full."""
         return self.credits if self._has_capacity() else 0
+
+    @override
+    def when_ready(self, wake: Callable[[], None]) -> None:
+        self._waiting[wake] = None
 
     @override
     def deliver(self, message: Deliver, count: int) -> None:
@@ -84,6 +90,8 @@ class Subscription(Member):
         return taken
 
     def wake(self) -> None:
-        """Tell the partitions that this consumer may be able to receive events again."""
-        for partition in self.partitions:
-            partition.dispatcher.wake()
+        """Tell the waiting partitions that this consumer may be able to receive events again."""
+        if self._waiting:
+            waiting, self._waiting = self._waiting, {}
+            for wake in waiting:
+                wake()

@@ -38,6 +38,9 @@ class Mark(IntEnum):
     RAFT_INDEX = 6
     SYNCED_EPOCH = 7
     RAFT_ENTRY = 8
+    #: The journal's records below this LSN are obsolete.
+    JOURNAL_START = 9
+    JOURNAL_SYNCED = 10
 
 
 class Cell:

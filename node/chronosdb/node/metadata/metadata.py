@@ -24,9 +24,9 @@ from chronosdb.node.peers.membership import PeerInfo, peers_of, read_peer_list, 
 from chronosdb.node.peers.peers import Peers, RemovedFromCluster
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors as faults
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment, Listeners
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import (
     ChangeVoters,
     ClusterView,

@@ -57,6 +57,11 @@ class Finalizer:
         """The cluster's feature level, which determines the data formats that nodes may write."""
         return self._metadata.view.feature_level
 
+    @property
+    def pinned_level(self) -> int:
+        """The feature level that a version must support to open this node's data directory."""
+        return self._identity.pinned_level
+
     def status(self) -> UpgradeStatus:
         """Describe the progress of the upgrade."""
         return UpgradeStatus(

@@ -1,8 +1,8 @@
-"""The dispatcher: the task that delivers a partition's due events to its consumer groups.
+"""The dispatcher: delivers a partition's due events to its consumer groups.
 
 It tracks each group's in-flight deliveries and retries in memory. Durable state belongs to the
-committer, the task that writes the log. The dispatcher wakes when events become due, a consumer can
-accept more, or an ack deadline passes. An event waits until some consumer can accept it.
+committer. The dispatcher gets a turn when events become due, a consumer that it waits for can accept
+more, or an ack deadline passes. An event waits until some consumer can accept it.
 """
 
 from __future__ import annotations
@@ -27,9 +27,10 @@ from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import Failure, GroupQueue, KeyedQueue, RetryPolicy, RetryRows, RunSet
+from chronosdb.wal import CorruptRecord
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ReleaseCause
 
@@ -144,30 +145,42 @@ class Dispatcher:
         env: Environment,
         partition: int,
         *,
+        agenda: Agenda,
         state: PartitionState,
         events: Fetcher,
         committer: Committer,
         counters: Counters,
         on_dead_letters: Callable[[Sequence[DeadLetter]], None],
+        on_corruption: Callable[[CorruptRecord], None],
     ) -> None:
         self._env = env
         self._partition = partition
         self._state = state
         self._events = events
-        self._prefetcher = Prefetcher(env.clock, state.timers, events, self._has_caught_up_reader)
+        self._agenda = agenda
+        self._on_corruption = on_corruption
+        self._prefetcher = Prefetcher(
+            env.clock,
+            agenda,
+            state.timers,
+            events,
+            is_wanted=self._has_caught_up_reader,
+            spawn=self._start_read,
+        )
         committer.listeners.append(self._prefetcher.wake)
         #: Returns the first of the given events, as many as are prefetched or cached.
         self.in_memory = self._prefetcher.slices
         self._reader_until_s = 0.0
-        #: The nursery of background reads, set by `run`.
-        self._nursery: trio.Nursery
+        #: The nursery of background reads, while `run` is active.
+        self._nursery: trio.Nursery | None = None
         self._committer = committer
         self._counters = counters
         self._on_dead_letters = on_dead_letters
         self._groups: dict[str, _Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
-        self._wake = Signal()
+        #: The groups that have members or leases. A turn visits no others.
+        self._active: dict[str, _Group] = {}
         self._seen_ms = 0  # the previous clock reading
         self._stopping = False
         #: False when another node may be leading. Checked on every turn, because a paused process
@@ -175,15 +188,15 @@ class Dispatcher:
         self.may_send: Callable[[], bool] = lambda: True
 
     def stop(self) -> None:
-        """Stop delivering and make `run` return. Leases exist only in memory and are dropped."""
+        """Stop delivering. Leases exist only in memory and are dropped."""
         self._stopping = True
         for group in self._groups.values():
             group.reader.release()
-        self.wake()
 
     def wake(self) -> None:
         """Make the dispatcher check for deliverable events."""
-        self._wake.set()
+        if self._active:
+            self._agenda.soon(self._turn)
 
     def open_group(self, name: str, policy: RetryPolicy, *, keyed: bool = False) -> None:
         """Start delivering to a consumer group that already exists in this partition.
@@ -199,6 +212,7 @@ class Dispatcher:
             if self._committer.last_ts_ms > now_ms:
                 queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
             self._groups[name] = _Group(name, saved, queue, self._reader(queue))
+            self._active.pop(name, None)
             self._skip_deleted(name)
         else:
             group.queue.policy = policy
@@ -229,6 +243,7 @@ class Dispatcher:
         if group is not None and group.joined:
             return group.queue.cursor.low
         self._groups.pop(name, None)
+        self._active.pop(name, None)
         return None
 
     def progress(self, name: str) -> Progress | None:
@@ -280,7 +295,9 @@ class Dispatcher:
             member.reclaim(self._partition)
         group.members, group.joined = list(members), joined
         group.queue.present = {member.id for member in members}
-        if not members:
+        if members:
+            self._active[name] = group
+        else:
             group.reader.release()
         self._prefetcher.wake()
         self.wake()
@@ -354,10 +371,13 @@ class Dispatcher:
         outcome: Outcome,
         since_ms: int = 0,
         member: int | None = None,
+        *,
+        awaited: bool = True,
     ) -> None:
         """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
 
-        Events that a previous partition leader delivered can be acked too.
+        Events that a previous partition leader delivered can be acked too. An ack that is not
+        `awaited` may wait for the partition's next commit.
 
         Each delivery carries the time of the group's creation or last reset. The consumer returns
         that time as `since_ms` (0 if unknown). An ack with an outdated time is ignored.
@@ -370,7 +390,9 @@ class Dispatcher:
             runs = ()
         recovered = self._recovered.get(name) is group.saved
         end = self._committer.end_position if recovered else 0
-        self._settle(name, self._acked(group, runs, end, member), SettleReason.ACKED, outcome)
+        acked = self._acked(group, runs, end, member)
+        # Other events wait for the commit of a keyed group's ack.
+        self._settle(name, acked, SettleReason.ACKED, outcome, awaited=awaited or group.keyed)
 
     def holds(
         self, name: str, member: Member, leases: Iterable[tuple[int, int, int]], since_ms: int
@@ -502,34 +524,65 @@ class Dispatcher:
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         self.wake()
 
-    async def run(self, nursery: trio.Nursery) -> None:
-        """Deliver until stopped. Reads run in `nursery`, which the caller cancels afterwards."""
-        self._nursery = nursery
-        nursery.start_soon(self._prefetcher.run)
-        while True:
-            # Overdue deadlines would cause a busy loop while sending is not allowed.
-            due_ms = self._next_event_ms() if self.may_send() else None
-            await self._env.clock.wait(self._wake, due_ms)
-            if self._stopping:
-                return
-            if not self.may_send():
-                continue
-            now_ms = self._now_ms()
-            for group in list(self._groups.values()):
-                failures = group.queue.expire(now_ms, self._env.random.random())
-                self._failed(group.name, failures, "ack timeout", _ignore)
-                has_more = self._deliver(group, now_ms)
-                self._reclaim(group, now_ms)
-                if has_more:
-                    # The group used up its turn: move it to the back and yield.
-                    self._groups[group.name] = self._groups.pop(group.name)
+    async def run(self) -> None:
+        """Deliver until stopped, and host the background reads until cancelled."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                self._prefetcher.wake()
+                self.wake()
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    self._nursery = None
+        finally:
+            self._agenda.cancel(self._turn)
+            self._prefetcher.close()
+
+    def _turn(self) -> None:
+        if self._stopping or self._nursery is None or not self.may_send():
+            return
+        now_ms = self._now_ms()
+        try:
+            for group in list(self._active.values()):
+                if self._serve(group, now_ms):
+                    # The group used up its turn: move it to the back and let other tasks run.
+                    self._active[group.name] = self._active.pop(group.name)
+                    self._agenda.next_turn(self._turn)
                     break
+        except CorruptRecord as error:
+            self._on_corruption(error)
+
+    def _serve(self, group: _Group, now_ms: int) -> bool:
+        """Expire a group's leases and send its events. Return True if more could be sent."""
+        queue = group.queue
+        if failures := queue.expire(now_ms, self._env.random.random()):
+            self._failed(group.name, failures, "ack timeout", _ignore)
+        if self._deliver(group, now_ms):
+            return True
+        if queue.leased and (len(group.members) > 1 or group.former):
+            self._reclaim(group, now_ms)
+        else:
+            group.reclaimer.due_ms = None
+        if not group.members and not queue.leased:
+            del self._active[group.name]
+        elif (due_ms := queue.next_event_ms()) is not None:
+            self._agenda.at(due_ms, self._turn)
+        return False
 
     def _reclaim(self, group: _Group, now_ms: int) -> None:
         """Ask busy members for their buffered events if other members have stayed idle."""
         for member in group.reclaimer.due(group.members, now_ms):
             if group.queue.in_flight(member.id):
                 member.reclaim(self._partition)
+        if group.reclaimer.due_ms is None:
+            self._wait_for_members(group)
+        else:
+            self._agenda.at(group.reclaimer.due_ms, self._turn)
+
+    def _wait_for_members(self, group: _Group) -> None:
+        for member in group.members:
+            member.when_ready(self.wake)
 
     def _reader(self, queue: GroupQueue) -> GroupReader:
         if isinstance(queue, KeyedQueue):
@@ -541,7 +594,11 @@ class Dispatcher:
             await read()
             self.wake()
 
-        self._nursery.start_soon(read_and_wake)
+        self._start_read(read_and_wake)
+
+    def _start_read(self, read: Callable[[], Awaitable[None]]) -> None:
+        assert self._nursery is not None
+        self._nursery.start_soon(read)
 
     def expect_reader(self) -> None:
         """Prefetch for a while, on behalf of a reader that waits for events outside any group."""
@@ -550,10 +607,10 @@ class Dispatcher:
 
     def _has_caught_up_reader(self) -> bool:
         """Tell whether a reader is expected, or a consumer group has members and no backlog."""
-        if trio.current_time() < self._reader_until_s and not self._stopping:
+        if trio.current_time() < self._reader_until_s and self._nursery and not self._stopping:
             return True
         end = self._committer.end_position
-        groups = () if self._stopping else self._groups.values()
+        groups = () if self._stopping or self._nursery is None else self._active.values()
         return any(group.members and group.reader.keeps_up(end) for group in groups)
 
     def _now_ms(self) -> int:
@@ -584,11 +641,6 @@ class Dispatcher:
             )
         return group
 
-    def _next_event_ms(self) -> int | None:
-        groups = self._groups.values()
-        times = [t for one in groups for t in (one.queue.next_event_ms(), one.reclaimer.due_ms)]
-        return min((t for t in times if t is not None), default=None)
-
     def _deliver(self, group: _Group, now_ms: int) -> bool:
         """Send a consumer group's members as many events as they can accept.
 
@@ -602,9 +654,9 @@ class Dispatcher:
         while group.queue.has_work(end, now_ms):
             member = None if group.reader.waiting else group.next_member()
             if member is None:
+                self._wait_for_members(group)
                 return False
             if taken >= _TURN:
-                self.wake()
                 return True
             expiry = GroupFilter(group.name, log_ms, now_ms)
             limit = min(step, member.capacity())
@@ -671,7 +723,13 @@ class Dispatcher:
         return [new for start, stop in known for new in group.queue.ack(start, stop, end, member)]
 
     def _settle(
-        self, name: str, runs: Sequence[Run], reason: SettleReason, outcome: Outcome
+        self,
+        name: str,
+        runs: Sequence[Run],
+        reason: SettleReason,
+        outcome: Outcome,
+        *,
+        awaited: bool = True,
     ) -> None:
         group = self._groups[name]
 
@@ -686,8 +744,10 @@ class Dispatcher:
         proposal = group.settling.get(reason)
         if proposal is None or not proposal.open:
             proposal = SettleProposal(name, group.saved, reason)
-            self._committer.submit(proposal)
+            self._committer.submit(proposal, awaited=awaited)
             group.settling[reason] = proposal
+        elif awaited:
+            self._committer.hurry()
         proposal.add(runs, settled)
 
     def _failed(

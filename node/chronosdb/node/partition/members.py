@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
 from chronosdb.wire.messages import Deliver
@@ -25,6 +25,10 @@ class Member(Protocol):
 
     def capacity(self) -> int:
         """Return how many events the member can accept now."""
+        ...
+
+    def when_ready(self, wake: Callable[[], None]) -> None:
+        """Call `wake` once, when the member next gains capacity or becomes idle."""
         ...
 
     def deliver(self, message: Deliver, count: int) -> None:

@@ -1,29 +1,37 @@
-"""Opening a partition, either standalone or as a replica.
+"""Opening a partition: first as a replica, and then to serve it.
 
 A replica opens before its leader is known, and applies only records known to be committed. It
-becomes a serving `Partition` when this node is elected leader.
+becomes a serving `Partition` when this node is elected leader. A standalone node has the only
+replica, so its whole log is committed and it leads at once.
 """
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
+import trio
+
 from chronosdb.node.partition.dispatcher import DeadLetter
-from chronosdb.node.partition.partition import Partition, max_batch_bytes, open_log
+from chronosdb.node.partition.partition import Partition, max_batch_bytes
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, RetentionLimits
 from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
-from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.views.state import PartitionState, durable_lsn
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing.acks import Replication
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import CorruptRecord, KeyValue, Log, LogOptions, OutOfRange
+
+logger = logging.getLogger(__name__)
 
 #: The newest epochs whose fingerprints are read when a replica opens, at one small read each.
 _FINGERPRINTS: Final = 16
@@ -48,6 +56,7 @@ class OpenPartition:
     """
 
     env: Environment
+    loop: CommitLoop
     identity: PartitionId
     directory: str
     views: KeyValue
@@ -59,44 +68,36 @@ class OpenPartition:
     counters: Counters = field(default_factory=Counters)
     retention: RetentionLimits = KEEP_FOREVER
     timer_memory: TimerMemory | None = None
+    #: Held for every change to the log, in any role.
+    log_lock: trio.Lock = field(default_factory=trio.Lock)
 
-    def open(self) -> Partition:
-        """Open the partition on a standalone node. Does blocking I/O; see `Partition.open`."""
-        return Partition.open(
-            self.env,
-            self.identity,
-            directory=self.directory,
-            views=self.views,
-            reads=self.reads,
-            log_options=self.log_options,
-            options=self.options,
-            on_dead_letters=self.on_dead_letters,
-            counters=self.counters,
-            retention=self.retention,
-            timer_memory=self.timer_memory,
-        )
-
-    def open_replica(self, committed_lsn: int = 0) -> OpenReplica:
+    def open_replica(self, committed_lsn: int | None) -> OpenReplica:
         """Open the log, apply it up to `committed_lsn` and read its epochs. Does blocking I/O.
+
+        None means that there are no other replicas.
 
         Raises:
             LogCorrupt: durable bytes are corrupt; nothing was changed.
             CorruptRecord: an older record needed for recovery is corrupt.
         """
+        identity, store = self.identity, self.views.namespaced(self.identity.log_id)
         if not self.env.disk.exists(self.directory):
-            # Other replicas have the data. Drop any views that an earlier replica left here.
-            self.views.namespaced(self.identity.log_id).delete_range(b"")
-        log, state = open_log(
-            self.env,
-            self.identity,
-            self.directory,
-            views=self.views,
-            log_options=self.log_options,
-            options=self.options,
-            timer_memory=self.timer_memory,
-        )
+            self.loop.void(self.directory)
+            if committed_lsn is not None:
+                # Other replicas have the data. Drop any views that an earlier replica left here.
+                store.delete_range(b"")
+        log = self._open_log(store)
+        now_ms = self.env.clock.now_ms()
+        state = PartitionState(log, identity.log_id, store, now_ms, self.timer_memory)
         try:
-            state.recover(min(committed_lsn, log.end_lsn))
+            end_lsn = log.end_lsn if committed_lsn is None else min(committed_lsn, log.end_lsn)
+            if (replayed := state.recover(end_lsn)) and state.is_rebuilt:
+                logger.info(
+                    "partition %s/%d: rebuilt its state from all %d records of the log",
+                    identity.topic,
+                    identity.partition,
+                    replayed,
+                )
             epochs = EpochHistory(state.epochs.epoch_starts)
             for start in epochs.epoch_starts[-_FINGERPRINTS:]:
                 with suppress(CorruptRecord, OutOfRange):
@@ -106,9 +107,26 @@ class OpenPartition:
         except CorruptRecord:
             log.close()
             raise
+        log.release_files()
         return OpenReplica(log, state, epochs)
 
-    def serve(self, replica: OpenReplica, replication: Replication) -> Partition:
+    def _open_log(self, store: KeyValue) -> Log:
+        log_id = self.identity.log_id
+        trusted = durable_lsn(store, log_id) if self.options.fsync != "periodic" else 0
+        log = Log.open(
+            self.env.disk, self.directory, self.log_options, log_id=log_id, durable_lsn=trusted
+        )
+        log.on_discard = partial(self.loop.void, self.directory)
+        if log.recovery.torn_bytes:
+            logger.warning(
+                "partition %s/%d: found a torn write while opening the log: %s",
+                self.identity.topic,
+                self.identity.partition,
+                log.recovery,
+            )
+        return log
+
+    def serve(self, replica: OpenReplica, replication: Replication | None = None) -> Partition:
         """Turn an open replica into a `Partition` that serves clients as the leader.
 
         The replica must have applied its whole log.
@@ -119,7 +137,9 @@ class OpenPartition:
         return Partition(
             self.env,
             self.identity,
+            loop=self.loop,
             log=replica.log,
+            log_lock=self.log_lock,
             max_batch_bytes=max_batch_bytes(self.log_options, self.identity.topic),
             state=replica.state,
             reads=self.reads,

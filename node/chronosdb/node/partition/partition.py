@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -19,17 +18,17 @@ from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.relay_gate import RelayGate
 from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.node.partition.stored.relay_records import Numbered, Serial
-from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, LogTrimmer, RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import LogTrimmer, RetentionLimits
 from chronosdb.node.partition.views.event_state import EventState, event_state
-from chronosdb.node.partition.views.state import PartitionState, durable_lsn
-from chronosdb.node.partition.views.timer_memory import TimerMemory
+from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
-from chronosdb.node.partition.writing.acks import Acks, Replication, unless_corrupt
+from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.changes import (
     CancelManyProposal,
     ChangeOutcome,
     ChangeProposal,
 )
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions, Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.limits import Limits
@@ -49,15 +48,13 @@ from chronosdb.node.partition.writing.transactions import (
 )
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import PolicyError, RetryPolicy
-from chronosdb.wal import KeyValue, Log, LogOptions
+from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Overloaded
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, LogName
 from chronosdb.wire.single import SingleEvent
-
-logger = logging.getLogger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +75,9 @@ class Partition:
         env: Environment,
         identity: PartitionId,
         *,
+        loop: CommitLoop,
         log: Log,
+        log_lock: trio.Lock,
         max_batch_bytes: int,
         state: PartitionState,
         reads: ReadResources,
@@ -95,6 +94,7 @@ class Partition:
         self.events = Fetcher(env.threads, identity.log_id, state, reads)
         self._indexer = Indexer(env.threads, state.index, reads.indexers, name)
         self._log = log
+        self.log_lock = log_lock
         self._replication = replication
         self._threads = env.threads
         self._max_batch_bytes = max_batch_bytes
@@ -107,6 +107,8 @@ class Partition:
             env,
             log,
             state,
+            loop=loop,
+            lock=log_lock,
             events=self.events,
             options=options,
             counters=counters,
@@ -117,11 +119,13 @@ class Partition:
         self.dispatcher = Dispatcher(
             env,
             identity.partition,
+            agenda=loop.senders,
             state=state,
             events=self.events,
             committer=self.committer,
             counters=counters,
             on_dead_letters=lambda letters: on_dead_letters(self, letters),
+            on_corruption=partial(step_down, replication),
         )
         self.committer.on_fired = self.dispatcher.wake
         self.trimmer = LogTrimmer(
@@ -136,93 +140,23 @@ class Partition:
             name=name,
         )
 
-    @classmethod
-    def open(
-        cls,
-        env: Environment,
-        identity: PartitionId,
-        *,
-        directory: str,
-        views: KeyValue,
-        reads: ReadResources,
-        log_options: LogOptions,
-        options: CommitOptions,
-        on_dead_letters: Callable[[Partition, Sequence[DeadLetter]], None],
-        counters: Counters,
-        retention: RetentionLimits = KEEP_FOREVER,
-        timer_memory: TimerMemory | None = None,
-    ) -> Partition:
-        """Open or create the log and recover the partition's state from it. Does blocking I/O.
-
-        Raises:
-            LogCorrupt: durable bytes are corrupt; nothing was changed.
-        """
-        log, state = open_log(
-            env,
-            identity,
-            directory,
-            views=views,
-            log_options=log_options,
-            options=options,
-            timer_memory=timer_memory,
-        )
-        replayed = state.recover()
-        if replayed and state.is_rebuilt:
-            logger.info(
-                "partition %s/%d: rebuilt its state from all %d records of the log",
-                identity.topic,
-                identity.partition,
-                replayed,
-            )
-        return cls(
-            env,
-            identity,
-            log=log,
-            max_batch_bytes=max_batch_bytes(log_options, identity.topic),
-            state=state,
-            reads=reads,
-            options=options,
-            retention=retention,
-            on_dead_letters=on_dead_letters,
-            counters=counters,
-        )
-
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve as the partition's leader until shutdown or loss of leadership.
 
-        Call this only after the first log record of the new leader epoch is committed.
+        The log must end with the record that begins the new leader epoch, or that record must be
+        the first proposal.
 
         Raises:
             LogFailed: the disk failed; the partition is unusable until a restart.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(
-                unless_corrupt, self._replication, partial(self.dispatcher.run, nursery)
-            )
+            nursery.start_soon(unless_corrupt, self._replication, self.dispatcher.run)
             nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
             task_status.started()
 
-    async def run(
-        self,
-        node_id: str,
-        epoch: int,
-        task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
-    ) -> None:
-        """Record a new leader epoch in the log, then serve as leader until stopped.
-
-        Raises:
-            LogFailed: the disk failed; the partition is unusable until a restart.
-        """
-        began = trio.Event()
-        self.committer.submit(proposals.begin_epoch(node_id, epoch, lambda _: began.set()))
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.dispatcher.run, nursery)
-            nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
-            await began.wait()
-            logger.debug(
-                "partition %s/%d: leader epoch %d begins", self.id.topic, self.id.partition, epoch
-            )
-            task_status.started()
+    def begin_epoch(self, node_id: str, epoch: int, outcome: Outcome) -> None:
+        """Record a new leader epoch in the log of a partition that has no other replicas."""
+        self.committer.submit(proposals.begin_epoch(node_id, epoch, outcome))
 
     @property
     def log_bytes(self) -> int:
@@ -445,43 +379,12 @@ class Partition:
             await self.committer.run()
             nursery.cancel_scope.cancel()
         self.events.close()
-        async with self.trimmer.passing:
+        async with self.trimmer.passing, self.log_lock:
             # Closing takes several fsyncs, and deleting a topic can close hundreds of logs.
             with trio.CancelScope(shield=True):
                 await self._threads.run(self._log.close)
         self.closed.set()
         scope.cancel()
-
-
-def open_log(
-    env: Environment,
-    identity: PartitionId,
-    directory: str,
-    *,
-    views: KeyValue,
-    log_options: LogOptions,
-    options: CommitOptions,
-    timer_memory: TimerMemory | None = None,
-) -> tuple[Log, PartitionState]:
-    """Open or create a partition's log. Does blocking I/O.
-
-    Return the log and a new `PartitionState`. The caller must still recover that state.
-
-    Raises:
-        LogCorrupt: durable bytes are corrupt; nothing was changed.
-    """
-    store = views.namespaced(identity.log_id)
-    trusted = durable_lsn(store, identity.log_id) if options.fsync != "periodic" else 0
-    log = Log.open(env.disk, directory, log_options, log_id=identity.log_id, durable_lsn=trusted)
-    if log.recovery.torn_bytes:
-        logger.warning(
-            "partition %s/%d: found a torn write while opening the log: %s",
-            identity.topic,
-            identity.partition,
-            log.recovery,
-        )
-    now_ms = env.clock.now_ms()
-    return log, PartitionState(log, identity.log_id, store, now_ms, timer_memory)
 
 
 def max_batch_bytes(log_options: LogOptions, topic: str) -> int:

@@ -29,6 +29,8 @@ def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
             f"{len(raw) // 16} event ranges in one message; at most {MAX_ACK_RUNS} are allowed"
         )
     flat = raw.cast("q").tolist()
+    if len(flat) == 2 and 0 <= flat[0] < flat[1]:
+        return [(flat[0], flat[1])]
     runs = list(zip(flat[0::2], flat[1::2], strict=True))
     if any(not 0 <= start < stop for start, stop in runs):
         raise ProtocolError("a range of delivery positions must not be empty or negative")

@@ -53,7 +53,7 @@ class FrameReader:
         """Raise the frame size limit, once the peer is authenticated."""
         self._limit = FRAME_BYTES_MAX
 
-    def receive(self, data: bytes | bytearray) -> None:
+    def receive(self, data: bytes | bytearray | memoryview) -> None:
         """Buffer received bytes."""
         self._buffer += data
 

@@ -141,14 +141,14 @@ class Link:
         return handshake.conclude(await read_frame(stream, reader))
 
     async def _serve(self, stream: trio.abc.Stream, reader: FrameReader, keys: Keys) -> str:
-        self._outbox, self._found = Outbox(), True
+        self._outbox, self._found = Outbox(stream, Sealer(keys.dialler)), True
         self._problem = ""
         logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
         self._context.on_up(self._peer)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._ping, self._outbox)
-                nursery.start_soon(_pump, self._outbox, stream, Sealer(keys.dialler))
+                nursery.start_soon(self._outbox.pump)
                 nursery.start_soon(_watch, stream, reader, Opener(keys.acceptor))
         except* (trio.BrokenResourceError, trio.TooSlowError, BadFrame) as group:
             why = str(group.exceptions[0]) or "the connection broke"
@@ -167,12 +167,6 @@ class Link:
         if problem != self._problem:
             logger.warning("no connection to peer %s: %s", self._peer, problem)
             self._problem = problem
-
-
-async def _pump(outbox: Outbox, stream: trio.abc.Stream, sealer: Sealer) -> None:
-    while True:
-        frames = await outbox.take()
-        await stream.send_all(b"".join(sealer.seal(channel, body) for channel, body in frames))
 
 
 async def _watch(stream: trio.abc.Stream, reader: FrameReader, opener: Opener) -> None:

@@ -28,12 +28,12 @@ from chronosdb.node.peers.handshake import (
 )
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.environment import Listeners
+from chronosdb.node.runtime.streams import Stream
 
 logger = logging.getLogger(__name__)
 
 _HANDSHAKE_S: Final = 5.0
 _HANDSHAKES_MAX: Final = 64
-_READ_BYTES: Final = 256 * 1024
 #: Peers ping every second, so a connection that is idle this long is dead.
 _IDLE_TIMEOUT_S: Final = 10.0
 #: While data arrives, send a ping this often: the peer's ping may be queued behind a large frame.
@@ -88,7 +88,7 @@ class Listener:
         if scope is not None:
             scope.cancel()
 
-    async def _accept(self, stream: trio.abc.HalfCloseableStream) -> None:
+    async def _accept(self, stream: Stream) -> None:
         try:
             await self._authenticate_and_serve(stream)
         except (BadFrame, trio.BrokenResourceError, trio.TooSlowError) as error:
@@ -96,7 +96,7 @@ class Listener:
         finally:
             await trio.aclose_forcefully(stream)
 
-    async def _authenticate_and_serve(self, stream: trio.abc.Stream) -> None:
+    async def _authenticate_and_serve(self, stream: Stream) -> None:
         reader = FrameReader()
         handshake = InboundHandshake(
             self._context.me, self._context.validator, nonce(self._context.random_bytes)
@@ -127,9 +127,7 @@ class Listener:
             finally:
                 self._handshakes.pop(scope, None)
 
-    async def _serve(
-        self, peer: str, stream: trio.abc.Stream, reader: FrameReader, keys: Keys
-    ) -> None:
+    async def _serve(self, peer: str, stream: Stream, reader: FrameReader, keys: Keys) -> None:
         reader.trust()
         self.drop(peer)
         with trio.CancelScope() as scope:
@@ -141,41 +139,34 @@ class Listener:
                 if self._current.get(peer) is scope:
                     del self._current[peer]
 
-    async def _read(
-        self, peer: str, stream: trio.abc.Stream, reader: FrameReader, keys: Keys
-    ) -> None:
+    async def _read(self, peer: str, stream: Stream, reader: FrameReader, keys: Keys) -> None:
         scope, opener, sealer = self._current[peer], Opener(keys.dialler), Sealer(keys.acceptor)
-        pinged_s = trio.current_time()
-        # Extend one deadline: a cancel scope per frame would cost more than the frame.
+        handlers, is_pinged, pinged_s = self._context.handlers, False, trio.current_time()
+
+        def received(data: bytes | bytearray | memoryview) -> bool:
+            """Deliver the complete frames; return False if it is time to send a ping."""
+            nonlocal is_pinged
+            reader.receive(data)
+            # A cancelled task runs until its next checkpoint: it must not deliver until then.
+            while self._current.get(peer) is scope and (frame := reader.next_frame()) is not None:
+                channel, body = opener.open(frame)
+                if channel == Channel.PING:
+                    is_pinged = True
+                elif channel in handlers:
+                    handlers[channel](peer, body)
+                else:
+                    raise BadFrame(f"a peer sent a frame on unknown channel {channel}")
+            return not is_pinged and trio.current_time() - pinged_s <= _KEEPALIVE_S
+
+        is_due = not received(b"")
         with trio.fail_after(_IDLE_TIMEOUT_S) as timeout:
-            while True:
-                # A cancelled task runs until its next checkpoint: it must not deliver until then.
-                while (
-                    self._current.get(peer) is scope and (frame := reader.next_frame()) is not None
-                ):
-                    channel, body = opener.open(frame)
-                    if channel == Channel.PING:
-                        pinged_s = trio.current_time()
-                        timeout.deadline = pinged_s + _IDLE_TIMEOUT_S
-                        await stream.send_all(sealer.seal(Channel.PING, b""))
-                    elif channel in self._context.handlers:
-                        self._context.handlers[channel](peer, body)
-                    else:
-                        raise BadFrame(f"a peer sent a frame on unknown channel {channel}")
-                now_s = trio.current_time()
-                timeout.deadline = now_s + _IDLE_TIMEOUT_S
-                if now_s - pinged_s > _KEEPALIVE_S:
-                    pinged_s = now_s
-                    await stream.send_all(sealer.seal(Channel.PING, b""))
-                data = await stream.receive_some(_READ_BYTES)
-                if not data:
-                    return
-                reader.receive(data)
+            while is_due or await stream.receive_while(received):
+                is_due, is_pinged, pinged_s = False, False, trio.current_time()
+                timeout.deadline = pinged_s + _IDLE_TIMEOUT_S
+                await stream.send_all(sealer.seal(Channel.PING, b""))
 
 
-async def _handshake(
-    stream: trio.abc.Stream, reader: FrameReader, handshake: InboundHandshake
-) -> Keys:
+async def _handshake(stream: Stream, reader: FrameReader, handshake: InboundHandshake) -> Keys:
     """Run the inbound handshake. On refusal, send the reason and raise Refused."""
     try:
         challenge = handshake.challenge(await read_frame(stream, reader))

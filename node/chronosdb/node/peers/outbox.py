@@ -9,7 +9,11 @@ from __future__ import annotations
 from collections import deque
 from typing import Final
 
-from chronosdb.node.runtime.clock import Signal
+import trio
+
+from chronosdb.node.peers.frames import Sealer
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.streams import Stream
 
 #: Frames that would exceed this queue size are dropped.
 BYTES_MAX: Final = 32 * 1024 * 1024
@@ -22,9 +26,12 @@ _WRITE_BYTES: Final = 256 * 1024
 class Outbox:
     """The frames waiting to be sent on one connection."""
 
-    def __init__(self) -> None:
-        self._waiting: deque[tuple[int, bytes]] = deque()
-        #: Invariant: the total size of the queued bodies.
+    def __init__(self, stream: trio.abc.Stream, sealer: Sealer) -> None:
+        self._stream = stream
+        self._sealer = sealer
+        self._send_now = stream.send_now if isinstance(stream, Stream) else lambda _data: 0
+        self._waiting: deque[bytes] = deque()
+        #: Invariant: the size of the queued frames and of the write under way.
         self._nbytes = 0
         self._filled = Signal()
 
@@ -34,21 +41,24 @@ class Outbox:
         return self._nbytes < _BACKPRESSURE_BYTES
 
     def add(self, channel: int, body: bytes) -> bool:
-        """Queue a frame; return False if it is dropped."""
+        """Send a frame, or queue what the connection cannot take now; return False if dropped."""
         if self._nbytes + len(body) > BYTES_MAX:
             return False
-        self._waiting.append((channel, body))
-        self._nbytes += len(body)
-        self._filled.set()
+        frame = self._sealer.seal(channel, body)
+        if self._nbytes or (frame := frame[self._send_now(frame) :]):
+            self._waiting.append(frame)
+            self._nbytes += len(frame)
+            self._filled.set()
         return True
 
-    async def take(self) -> list[tuple[int, bytes]]:
-        """Wait for a frame, then dequeue a batch for one write."""
-        while not self._waiting:
-            await self._filled.wait()
-        taken, nbytes = [], 0
-        while self._waiting and nbytes < _WRITE_BYTES:
-            taken.append(self._waiting.popleft())
-            nbytes += len(taken[-1][1])
-        self._nbytes -= nbytes
-        return taken
+    async def pump(self) -> None:
+        """Write the queued frames, until cancelled or the connection breaks."""
+        while True:
+            while not self._waiting:
+                await self._filled.wait()
+            taken, nbytes = [], 0
+            while self._waiting and nbytes < _WRITE_BYTES:
+                taken.append(self._waiting.popleft())
+                nbytes += len(taken[-1])
+            await self._stream.send_all(b"".join(taken))
+            self._nbytes -= nbytes

@@ -7,6 +7,7 @@ safe to retry. The caller sets the deadline.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Annotated, Final, TypeAlias
 
 import msgspec
@@ -42,6 +43,12 @@ class _Response(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
 
 Method: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
+#: Sends the body of a response. It must be called exactly once.
+Respond: TypeAlias = Callable[[bytes], None]
+Handler: TypeAlias = Callable[[str, bytes, Respond], None]
+#: Receives the body of a response, or None if there will be none.
+OnResponse: TypeAlias = Callable[[bytes | None], None]
+_encode: Final = msgspec.msgpack.Encoder().encode
 _DECODER: msgspec.msgpack.Decoder[_Request | _Response] = msgspec.msgpack.Decoder(
     _Request | _Response
 )
@@ -52,11 +59,11 @@ class RpcEndpoint:
 
     def __init__(self, peers: Peers, random: RandomSource) -> None:
         self._peers = peers
-        self._methods: dict[str, Method] = {}
+        self._methods: dict[str, Handler] = {}
         # Start at random, so that responses to a previous incarnation match no request.
         self._last = random.getrandbits(62)
-        #: Request number -> (peer, response). The response is None if a connection was lost.
-        self._waiting: dict[int, tuple[str, Future[_Response | None]]] = {}
+        #: The peer and the callback of each unanswered request, by its number.
+        self._waiting: dict[int, tuple[str, OnResponse]] = {}
         #: The number of requests being served, per peer.
         self._in_flight: dict[str, int] = {}
         self._nursery: trio.Nursery | None = None
@@ -67,7 +74,32 @@ class RpcEndpoint:
 
     def serve(self, name: str, method: Method) -> None:
         """Register `method(peer, body)` as the handler of requests called `name`."""
-        self._methods[name] = method
+
+        async def run(peer: str, body: bytes, respond: Respond) -> None:
+            respond(await method(peer, body))
+
+        def start(peer: str, body: bytes, respond: Respond) -> None:
+            assert self._nursery is not None
+            self._nursery.start_soon(run, peer, body, respond)
+
+        self._methods[name] = start
+
+    def serve_without_task(self, name: str, handler: Handler) -> None:
+        """Register `handler(peer, body, respond)`, which is called as each request arrives."""
+        self._methods[name] = handler
+
+    def call(self, peer: str, method: str, body: bytes, on_response: OnResponse) -> int | None:
+        """Send a request and return its number, or None if the peer cannot be reached."""
+        self._last += 1
+        if not self._peers.send(peer, Channel.CALLS, _encode(_Request(self._last, method, body))):
+            return None
+        self._waiting[self._last] = (peer, on_response)
+        return self._last
+
+    def abandon(self, number: int) -> None:
+        """Stop waiting for a response, and tell the request's callback that there is none."""
+        if (waiting := self._waiting.pop(number, None)) is not None:
+            waiting[1](None)
 
     async def request(self, peer: str, method: str, body: bytes) -> bytes:
         """Call a method on a peer and return its response.
@@ -75,19 +107,16 @@ class RpcEndpoint:
         Raises:
             RpcFailed: the peer is unreachable or rejected the request, or a connection was lost.
         """
-        self._last += 1
-        number, future = self._last, Future[_Response | None]()
-        request = msgspec.msgpack.encode(_Request(number, method, body))
-        if not self._peers.send(peer, Channel.CALLS, request):
+        future = Future[bytes | None]()
+        if (number := self.call(peer, method, body, future.set)) is None:
             raise RpcFailed(f"peer {peer} cannot be reached")
-        self._waiting[number] = (peer, future)
         try:
             response = await future.get()
         finally:
             self._waiting.pop(number, None)
-        if response is None or not response.ok:
+        if response is None:
             raise RpcFailed(f"peer {peer} did not answer")
-        return response.body
+        return response
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve requests, until cancelled."""
@@ -113,26 +142,23 @@ class RpcEndpoint:
             self._send(peer, _Response(request.number, ok=False, body=b""))
             return
         self._in_flight[peer] = busy + 1
-        self._nursery.start_soon(self._respond, peer, request)
+        respond = partial(self._respond, peer, request.number)
+        self._methods[request.method](peer, request.body, respond)
 
-    async def _respond(self, peer: str, request: _Request) -> None:
-        try:
-            body = await self._methods[request.method](peer, request.body)
-        finally:
-            self._in_flight[peer] -= 1
-        self._send(peer, _Response(request.number, ok=True, body=body))
+    def _respond(self, peer: str, number: int, body: bytes) -> None:
+        self._in_flight[peer] -= 1
+        self._send(peer, _Response(number, ok=True, body=body))
 
     def _send(self, peer: str, response: _Response) -> None:
-        self._peers.send(peer, Channel.CALLS, msgspec.msgpack.encode(response))
+        self._peers.send(peer, Channel.CALLS, _encode(response))
 
     def _settle(self, peer: str, response: _Response) -> None:
-        target, future = self._waiting.get(response.number, ("", None))
-        if future is not None and target == peer:
+        target, on_response = self._waiting.get(response.number, ("", None))
+        if on_response is not None and target == peer:
             del self._waiting[response.number]
-            future.set(response)
+            on_response(response.body if response.ok else None)
 
     def _lost(self, peer: str) -> None:
         """Fail the pending requests to `peer` without waiting for their deadlines."""
         for number in [n for n, (target, _) in self._waiting.items() if target == peer]:
-            _, future = self._waiting.pop(number)
-            future.set(None)
+            self.abandon(number)

@@ -17,7 +17,7 @@ from chronosdb.node.replay.reader import ReplayReader, Selection
 from chronosdb.node.replay.scans import Rows
 from chronosdb.node.replay.states import due_column, state_column
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotLeader, Overloaded

@@ -95,10 +95,10 @@ class Fences:
         if raised:
             self._write(epochs={**self._file.epochs, **raised})
 
-    def mark_incomplete(self, name: str) -> None:
-        """Note that a replica has lost records. Durable on return; may raise DiskFull."""
-        if not self.is_incomplete(name):
-            self._write(parts=self._file.parts | {name})
+    def mark_incomplete(self, *names: str) -> None:
+        """Note that replicas have lost records. Durable on return; may raise DiskFull."""
+        if not self._file.parts.issuperset(names):
+            self._write(parts=self._file.parts.union(names))
 
     def mark_unverified(self, names: Collection[str]) -> None:
         """Durably mark the named replicas as possibly missing records. May raise DiskFull."""

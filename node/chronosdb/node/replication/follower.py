@@ -1,4 +1,4 @@
-"""The follower role: stores the leader's records and applies the committed ones.
+"""The follower role: stores the leader's records, and applies the committed ones a little later.
 
 A leader starts with a `begin` request to find the common prefix of the two logs. Its first append
 truncates the follower's log to that prefix. Each `begin` opens a new *session*, so delayed appends
@@ -8,6 +8,7 @@ from an earlier one are rejected. The replica's lock serializes all changes to t
 from __future__ import annotations
 
 import logging
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -30,7 +31,7 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import BadCopy, CorruptRecord, DiskFull, Log, LogCorrupt, Point, Record
 
 logger = logging.getLogger(__name__)
@@ -38,6 +39,10 @@ logger = logging.getLogger(__name__)
 _SESSION_BITS: Final = 62
 #: Delay before a corrupt record is read again.
 _CORRUPTION_RETRY_S: Final = 1.0
+#: Committed records are applied in bulk: after this long, or when this many bytes wait.
+_APPLY_MS: Final = 500
+_APPLY_TICK_MS: Final = 20
+_APPLY_BYTES: Final = 64 * 1024
 
 
 class CommittedLost(Exception):
@@ -71,6 +76,7 @@ class Follower:
         self._checkpointer = Checkpointer(
             self._env,
             opened.state,
+            plan.loop.checkpointing,
             nbytes=plan.options.checkpoint_bytes,
             interval_ms=plan.options.checkpoint_interval_ms,
             has_space=opened.log.has_space,
@@ -81,7 +87,7 @@ class Follower:
         self._checkpointer.before = self._sweep_views
         #: Guards changes to the log.
         self._lock = lock
-        self.reads = FollowerReads(plan, opened, lock)
+        self.reads = FollowerReads(plan, opened, lock, self._apply_now)
         #: The current session id; 0 rejects all appends.
         self._session = 0
         #: Pieces of a record that is too large for one append.
@@ -94,6 +100,8 @@ class Follower:
         self._leader_start_lsn = 0
         #: The live state of the segments below this LSN has been rewritten later in this log.
         self._rewritten_below_lsn = 0
+        #: Whether a call of `_apply_now` is scheduled.
+        self._is_apply_due = False
         self._wake = Signal()
         self._wake.set()
         #: `periodic` only: records were written, and not synced.
@@ -159,6 +167,13 @@ class Follower:
         """Return whether a corrupt record can be ignored, as it precedes the leader's log start."""
         return first_corrupt_lsn(corruption) < self._leader_start_lsn
 
+    async def finish(self) -> None:
+        """Apply the records that were only waiting for others, and write a checkpoint."""
+        if self.high_watermark - self._opened.state.applied_lsn <= _APPLY_BYTES:
+            with suppress(CorruptRecord):
+                await self._applier.apply_up_to(self.high_watermark)
+        await self.save()
+
     async def save(self) -> None:
         """Write a checkpoint, if the disk has space."""
         if self._opened.log.has_space():
@@ -185,6 +200,32 @@ class Follower:
     def end_session(self) -> None:
         """End the replication session: reject appends until the leader starts a new one."""
         self._session = 0
+
+    def append_now(self, item: AppendItem, done: Callable[[AppendResult], None]) -> bool:
+        """Stage the leader's records in the journal, and call `done` once they are durable.
+
+        This serves the usual append, which continues the log. For any other, return False and
+        change nothing. The caller checked the epoch, and that the replica's lock is free.
+        """
+        log, loop, raw = self._opened.log, self._plan.loop, item.raw
+        is_next = item.session == self._session and self._agreed and item.lsn == log.end_lsn
+        if not (is_next and item.whole) or self._pieces:
+            return False
+
+        def stored() -> None:
+            self._note_written(records or ())
+            self._adopt_watermarks(item)
+            done(AppendResult(Status.OK, item.epoch, log.end_lsn))
+
+        records: list[Record] | None = None
+        if not raw:
+            stored()
+            return True
+        if self._plan.options.fsync != "periodic" and loop.accepts(log, self._lock, len(raw)):
+            committed_lsn = min(item.high_watermark, item.lsn)
+            with suppress(BadCopy):  # `append` reports it.
+                records = loop.copy(log, self._lock, raw, committed_lsn, stored)
+        return records is not None
 
     async def append(self, item: AppendItem) -> AppendResult:
         """Store the leader's records. The caller holds the replica's lock and checked the epoch.
@@ -298,10 +339,13 @@ class Follower:
         records = await self._env.threads.run(_write, self._opened.log, raw, sync)
         if not sync:
             self._unsynced.set()
+        self._note_written(records)
+        return bool(records) and records[-1].next_lsn == item.lsn + len(raw)
+
+    def _note_written(self, records: Sequence[Record]) -> None:
         for record in records:
             self._opened.epochs.note_record(record)
         self._applier.written(records)
-        return bool(records) and records[-1].next_lsn == item.lsn + len(raw)
 
     def _adopt_watermarks(self, item: AppendItem) -> None:
         """Adopt the leader's high watermark and log start."""
@@ -315,7 +359,15 @@ class Follower:
             self._leader_start_lsn = self._rewritten_below_lsn = item.start_lsn
         if committed > self.high_watermark:
             self.high_watermark = committed
-            self._wake.set()
+            if self.reads.is_waiting or committed - self._opened.state.applied_lsn > _APPLY_BYTES:
+                self._wake.set()
+            elif not self._is_apply_due:
+                self._is_apply_due = True
+                self._plan.loop.senders.after(_APPLY_MS, self._apply_now, _APPLY_TICK_MS)
+
+    def _apply_now(self) -> None:
+        self._is_apply_due = False
+        self._wake.set()
 
     def _has_all(self, item: AppendItem) -> bool:
         """Return whether this follower is certain to hold every committed record.

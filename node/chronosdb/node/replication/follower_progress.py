@@ -23,8 +23,7 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
-from chronosdb.node.runtime.environment import Threads
-from chronosdb.wal import Log, LogClosed, OutOfRange
+from chronosdb.wal import Log
 
 #: This much of the log's tail is assumed to be in the page cache, and is read on the event loop.
 _HOT_BYTES: Final = 4 * 1024 * 1024
@@ -82,6 +81,8 @@ class FollowerProgress:
         self.over = False
         #: A request to the follower is in flight.
         self.busy = False
+        #: The newest records can be committed without this follower, so they are sent later.
+        self.is_spare = False
         #: The time of the sender's next check; None: only when woken.
         self.due_s: float | None = None
         #: None: a `begin` request is needed.
@@ -177,20 +178,26 @@ class FollowerProgress:
         self._rest = b""
         self._sent_watermark = -1
 
-    async def append_item(self, max_bytes: int, threads: Threads) -> AppendItem | None:
-        """Build the follower's next append; return None if its session must be restarted.
+    @property
+    def must_read_ahead(self) -> bool:
+        """Whether the next records may be on disk only, so that a thread must `load` them."""
+        return self._reset is None and not self._rest and self.backlog > _HOT_BYTES
+
+    def load(self, max_bytes: int) -> None:
+        """Read the records of the next append from the log, unless that was done already.
 
         Raises:
             CorruptRecord: the next record cannot be read from the leader's log.
+            OutOfRange, LogClosed: the segment was just deleted, or the epoch ended.
+            OutOfFiles: the process has no free file descriptor.
         """
+        if not self._rest and self._reset is None and self.backlog > 0:
+            self._rest = self._leader.log.raw(self._next_lsn, max_bytes)
+
+    def append_item(self) -> AppendItem:
+        """Build the follower's next append, with the records that `load` has read."""
         assert self._session is not None
         raw = self._rest
-        if not raw and self._reset is None and self.backlog > 0:
-            try:
-                raw = await self._read(max_bytes, threads)
-            except (OutOfRange, LogClosed):  # the segment was just deleted, or the epoch ended
-                self.failed()
-                return None
         piece, self._rest = raw[: self._piece_bytes], raw[self._piece_bytes :]
         identity, leader = self._leader.identity, self._leader
         return AppendItem(
@@ -234,9 +241,3 @@ class FollowerProgress:
         """Return the next retry delay, with exponential backoff."""
         pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _PAUSE_MAX_S)
         return pause_s
-
-    async def _read(self, max_bytes: int, threads: Threads) -> bytes:
-        log = self._leader.log
-        if self.backlog <= _HOT_BYTES:
-            return log.raw(self._next_lsn, max_bytes)
-        return await threads.run(log.raw, self._next_lsn, max_bytes)

@@ -6,6 +6,7 @@ and the follower waits until it has applied that much, as with Raft's read index
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
@@ -25,12 +26,24 @@ _CATCH_UP_S: Final = 1.0
 class FollowerReads:
     """Gives readers one follower's history, once it is as recent as the leader's."""
 
-    def __init__(self, plan: OpenPartition, opened: OpenReplica, log_lock: trio.Lock) -> None:
+    def __init__(
+        self,
+        plan: OpenPartition,
+        opened: OpenReplica,
+        log_lock: trio.Lock,
+        apply_now: Callable[[], None],
+    ) -> None:
+        self._apply_now = apply_now
         self.identity = plan.identity
         self._plan = plan
         self._opened = opened
         self._log_lock = log_lock
         self._waiting = trio.lowlevel.ParkingLot()
+
+    @property
+    def is_waiting(self) -> bool:
+        """Whether a reader waits for the follower to apply more records."""
+        return bool(self._waiting)
 
     def applied(self) -> None:
         """Wake the waiting readers, because the follower has applied more records."""
@@ -44,6 +57,8 @@ class FollowerReads:
             WalError: the log is closed or corrupt.
         """
         log, state = self._opened.log, self._opened.state
+        if state.applied_lsn < leader.end_lsn:
+            self._apply_now()
         with trio.move_on_after(_CATCH_UP_S):
             while state.applied_lsn < leader.end_lsn:
                 await self._waiting.park()

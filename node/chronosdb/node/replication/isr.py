@@ -17,12 +17,14 @@ import trio
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.replication.assignment import Assignment, Propose
 from chronosdb.node.replication.quorum import grown, shrunk
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.signal import Signal
 
 logger = logging.getLogger(__name__)
 
 #: Interval between checks of the ISR.
 _REVIEW_S: Final = 0.5
+_REVIEW_TICK_MS: Final = 100
 #: Timeout of a proposal, and the delay before a rejected one is retried.
 _TIMEOUT_S: Final = 5.0
 
@@ -39,6 +41,7 @@ class IsrTracker:
         lag_max_s: float,
         propose: Propose,
         name: str,
+        agenda: Agenda,
     ) -> None:
         self.assignment = assignment
         self._identity = identity
@@ -46,6 +49,7 @@ class IsrTracker:
         self._lag_max_s = lag_max_s
         self._propose = propose
         self._name = name
+        self._agenda = agenda
         #: The LSN up to which each replica has synced the leader's log.
         self.synced: dict[str, int] = {}
         #: Nothing above this was ever committed, as far as this leader knows.
@@ -68,6 +72,11 @@ class IsrTracker:
     def isrs(self) -> list[tuple[str, ...]]:
         """The current ISR, and the proposed one if its outcome is unknown."""
         return [self.assignment.isr, *([self._proposed] if self._proposed else [])]
+
+    @property
+    def is_changing(self) -> bool:
+        """Whether the outcome of a proposal is unknown."""
+        return self._proposed is not None
 
     def begin(self, lsn: int) -> None:
         """Initialize the high watermark for a new leader epoch to `lsn`, the end of the log.
@@ -115,6 +124,12 @@ class IsrTracker:
         self._behind_s.setdefault(node, now_s)
         if self._is_idle:
             self._is_idle = False
+            self._agenda.after(_REVIEW_S * 1000, self._review, _REVIEW_TICK_MS)
+
+    def _review(self) -> None:
+        """Wake the task unless the followers have caught up, as they usually have."""
+        self._is_idle = self._is_steady()
+        if not self._is_idle:
             self._changed.set()
 
     def was_caught_up(self, node: str, at_s: float | None) -> None:

@@ -11,7 +11,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
+from typing import Final, TypeVar
 
 import trio
 from typing_extensions import override
@@ -19,22 +19,30 @@ from typing_extensions import override
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.writing.acks import Deposed, Replication, unless_corrupt
+from chronosdb.node.partition.writing.acks import Replication, unless_corrupt
 from chronosdb.node.replication import quorum
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.assignment import Assignment, LeaseView
 from chronosdb.node.replication.follower_progress import FollowerProgress, LeaderEpoch
 from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.sender import Sender
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import CorruptRecord, DiskFull, Log, Record
 from chronosdb.wire.errors import ChronosError, NotLeader
 
 logger = logging.getLogger(__name__)
 
+T = TypeVar("T")
+
 #: Time for a transfer target to catch up, and again for its election.
 _TRANSFER_S: Final = 1.0
 _POLL_S: Final = 0.005
+#: The ratio of response times at which a leader prefers its other follower.
+_SLOWER: Final = 1.5
+
+
+class _Deposed(Exception):
+    """The leadership ended before the partition could be served."""
 
 
 async def no_hook(_partition: Partition) -> None:
@@ -92,10 +100,12 @@ class Leadership(Replication, LeaderEpoch):
         self._epoch_end_lsn: int | None = None
         in_sync.on_changed = self._reassigned
         self._followers: dict[str, FollowerProgress] = {}
+        #: The followers of an ISR of three, the one that commits usually wait for first.
+        self._preference: tuple[str, str] | None = None
         #: The assignment version for which the followers were set up.
         self._followers_version = in_sync.assignment.version
-        #: Set and replaced when replication advances or the epoch ends.
-        self._moved = trio.Event()
+        #: Set when replication advances or the epoch ends, until the partition is served.
+        self._moved = Signal()
         self._error: ChronosError | None = None
         #: The fault that ended the epoch, if any: corruption, or no space for the EPOCH record.
         self.fault: CorruptRecord | DiskFull | None = None
@@ -131,14 +141,14 @@ class Leadership(Replication, LeaderEpoch):
             nursery.start_soon(self._isr.run)
             nursery.start_soon(self._resume_after_transfer)
             try:
-                with suppress(Deposed):
+                with suppress(_Deposed):
                     await unless_corrupt(self, self._begin)
                     self._check()
                     await self._serve()
             finally:
                 for node, follower in self._followers.items():
                     self._context.sender(node).remove(follower)
-            await self._plan.env.threads.run(self.log.close)
+            await self._change_log(self.log.close)
             nursery.cancel_scope.cancel()
 
     def assign(self, assignment: Assignment) -> None:
@@ -225,12 +235,12 @@ class Leadership(Replication, LeaderEpoch):
         """Commit the record that starts this leader epoch, then apply all earlier records.
 
         Raises:
-            Deposed: the leadership ended meanwhile.
+            _Deposed: the leadership ended meanwhile.
         """
         begin_lsn = self.log.end_lsn
         self._isr.begin(begin_lsn)
         try:
-            record = await self._plan.env.threads.run(self._write_epoch)
+            record = await self._change_log(self._write_epoch)
         except DiskFull as error:
             # Step down instead of waiting, so that a node with free space is elected.
             self.fault = error
@@ -240,15 +250,21 @@ class Leadership(Replication, LeaderEpoch):
         self._epoch_end_lsn = self.log.end_lsn
         logger.info("partition %s: leading epoch %d from lsn %d", self._name, self.epoch, begin_lsn)
         self._update_followers()
-        self.appended()
-        await self._plan.env.threads.run(self.log.sync)
+        self.appended(by_all=True)
+        await self._change_log(self.log.sync)
         self.synced()
-        await self.committed(self._epoch_end_lsn)
+        while self._high_watermark < self._epoch_end_lsn:
+            self._check()
+            await self._moved.wait()
         await self._on_committed()
         applier = Applier(self._plan.env.threads, self._opened)
         with self._applying:
             await applier.apply_up_to(self._epoch_end_lsn)
         self._check()
+
+    async def _change_log(self, change: Callable[[], T]) -> T:
+        async with self._plan.log_lock:
+            return await self._plan.env.threads.run(change)
 
     def _write_epoch(self) -> Record:
         """Append the record that starts this epoch (blocking I/O). May raise DiskFull."""
@@ -269,18 +285,35 @@ class Leadership(Replication, LeaderEpoch):
         self._end()
 
     def _check(self) -> None:
-        """Raise Deposed if the leadership has ended."""
+        """Raise _Deposed if the leadership has ended."""
         if self._error is not None:
-            raise Deposed(self._error)
+            raise _Deposed
 
     # Called by the committer.
 
     @override
-    def appended(self) -> None:
-        now_s = trio.current_time()
+    def appended(self, *, by_all: bool) -> None:
+        now_s, spare = trio.current_time(), None if by_all else self._spare()
         for node, follower in self._followers.items():
             self._isr.grew(node, now_s)
-            self._context.sender(node).wake(follower)
+            follower.is_spare = node == spare
+            sender = self._context.sender(node)
+            (sender.trail if follower.is_spare else sender.wake)(follower)
+
+    def _spare(self) -> str | None:
+        """Return the one of two in-sync followers that the next commit can do without.
+
+        Sending it fewer, larger requests saves a third of a cluster's work. Each leader prefers the
+        node that follows it by name, which spreads the load, unless that one is clearly slower.
+        """
+        if self._preference is None or self._isr.is_changing:
+            return None
+        first, second = self._preference
+        sender = self._context.sender
+        if sender(first).response_s > _SLOWER * sender(second).response_s:
+            first, second = second, first
+        is_ready = self._followers[first].streams and self._isr.has(first, self._high_watermark)
+        return second if is_ready else None
 
     @override
     def synced(self) -> None:
@@ -294,17 +327,10 @@ class Leadership(Replication, LeaderEpoch):
         for node, follower in self._followers.items():
             self._context.sender(node).linger(follower)
 
+    @property
     @override
-    async def committed(self, lsn: int) -> None:
-        while self._high_watermark < lsn:
-            self._check()
-            await self._moved.wait()
-
-    @override
-    async def fully_replicated(self, lsn: int) -> None:
-        while quorum.fully_replicated_lsn(self._isr.isrs, self._isr.synced) < lsn:
-            self._check()
-            await self._moved.wait()
+    def fully_replicated_lsn(self) -> int:
+        return quorum.fully_replicated_lsn(self._isr.isrs, self._isr.synced)
 
     @override
     def report_corruption(self, error: CorruptRecord) -> None:
@@ -331,7 +357,10 @@ class Leadership(Replication, LeaderEpoch):
         caught_up = lsn >= self.log.end_lsn
         self._isr.reached(node, lsn)
         self._isr.was_caught_up(node, None if caught_up else sent_s if lsn >= sent_lsn else 0.0)
-        self.count()
+        if lsn > self._high_watermark:
+            self.count()
+        else:
+            self._move()
 
     @override
     def refused(self, epoch: int) -> None:
@@ -353,8 +382,10 @@ class Leadership(Replication, LeaderEpoch):
         self._move()
 
     def _move(self) -> None:
-        self._moved.set()
-        self._moved = trio.Event()
+        if self._partition is None:
+            self._moved.set()
+        else:
+            self._partition.committer.replicated()
 
     def _update_followers(self) -> None:
         """Start and stop tracking followers to match the partition's current replicas.
@@ -362,7 +393,7 @@ class Leadership(Replication, LeaderEpoch):
         After a metadata change, the progress of followers outside the ISR is discarded: such a
         replica may have been deleted and recreated empty without this leader noticing.
         """
-        one = self._isr.assignment
+        one, self._preference = self._isr.assignment, None
         wanted = [n for n in one.replicas if n != self._context.me]
         stay = wanted if one.version == self._followers_version else one.isr
         self._followers_version = one.version
@@ -376,6 +407,10 @@ class Leadership(Replication, LeaderEpoch):
                 self._followers[node] = FollowerProgress(self, node, self._context.piece_bytes)
                 self._isr.grew(node, trio.current_time())
                 self._context.sender(node).add(self._followers[node])
+        me = self._context.me
+        others = sorted((n for n in one.isr if n in self._followers), key=lambda n: (n < me, n))
+        if len(others) == len(one.isr) - 1 == 2:
+            self._preference = others[0], others[1]
         self._isr.streams = lambda node: node in self._followers and self._followers[node].streams
 
 

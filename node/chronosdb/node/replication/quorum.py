@@ -8,6 +8,7 @@ is pending, the next election may use either set, so a commit needs a majority o
 from __future__ import annotations
 
 from collections.abc import Collection, Mapping, Sequence
+from itertools import repeat
 
 
 def quorum(size: int) -> int:
@@ -22,7 +23,10 @@ def default_min_insync(replication: int) -> int:
 
 def watermark(isrs: Sequence[Collection[str]], synced: Mapping[str, int], leader: str) -> int:
     """Return the highest LSN synced by the leader and a quorum of each ISR, current or proposed."""
-    return min(synced.get(leader, 0), *(_reached(isr, synced) for isr in isrs))
+    lsn = synced.get(leader, 0)
+    for isr in isrs:
+        lsn = min(lsn, _reached(isr, synced))
+    return lsn
 
 
 def fully_replicated_lsn(isrs: Sequence[Collection[str]], synced: Mapping[str, int]) -> int:
@@ -71,5 +75,5 @@ def grown(
 
 
 def _reached(isr: Collection[str], synced: Mapping[str, int]) -> int:
-    ends = sorted((synced.get(node, 0) for node in isr), reverse=True)
+    ends = sorted(map(synced.get, isr, repeat(0)), reverse=True)
     return ends[quorum(len(ends)) - 1]

@@ -43,6 +43,7 @@ from chronosdb.node.replication.repair import (
     repair_closed,
     until_corrupt,
 )
+from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.wal import CorruptRecord, DiskFull, Log, LogCorrupt, Point, UnreadableTail
 
@@ -69,6 +70,7 @@ class ReplicaContext:
     arriving: dict[str, str]
     repairer: Repairer
     watermarks: Watermarks
+    agenda: Agenda
 
     def in_sync(self, identity: PartitionId, assignment: Assignment, name: str) -> IsrTracker:
         """Create the ISR tracker for a new leader epoch."""
@@ -79,6 +81,7 @@ class ReplicaContext:
             lag_max_s=self.lag_max_s,
             propose=self.propose,
             name=name,
+            agenda=self.agenda,
         )
 
     async def wait_for_space(self, log: Log, lock: trio.Lock, refuse: Callable[[], None]) -> None:
@@ -147,7 +150,7 @@ class Replica:
         #: The last epoch that it led, or may have led before a restart.
         self._led = 0
         #: Guards changes to the log and the role.
-        self._lock = trio.Lock()
+        self._lock = plan.log_lock
         self._follower: Follower | None = None
         self._leadership: Leadership | None = None
         #: Set and replaced when the role has changed or may have to.
@@ -264,7 +267,7 @@ class Replica:
 
     @property
     def log_lock(self) -> trio.Lock:
-        """The lock that is held while the log is truncated or replaced."""
+        """The lock that is held for every change to the log."""
         return self._lock
 
     @property
@@ -307,6 +310,16 @@ class Replica:
             elif item.version <= self.assignment.version:
                 return self._follower.begin(item.epoch)
             return BeginResult(Status.AGAIN, self.floor)
+
+    def append_now(self, item: AppendItem, done: Callable[[AppendResult], None]) -> bool:
+        """Take records in a turn of the commit loop; return False if they need `append`."""
+        follower = self._follower
+        return (
+            follower is not None
+            and not (self._lock.locked() or item.regressed or item.epoch < self.floor)
+            and self._context.fences.trust(self._key) is Trust.WITNESS
+            and follower.append_now(item, done)
+        )
 
     async def append(self, item: AppendItem) -> AppendResult:
         async with self._lock:
@@ -636,7 +649,7 @@ class Replica:
         async with self._lock:
             follower, self._follower = self._follower, None
             if follower is not None and self._open is not None:
-                await follower.save()
+                await follower.finish()
                 await self._context.threads.run(self._open.log.close)
             self._open = None
         self.closed.set()

@@ -6,6 +6,7 @@ import logging
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, TypeVar
 
 import trio
@@ -14,8 +15,9 @@ from chronosdb.node.integrity.watermarks import LogWatermarks, Watermarks
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import Method, RpcEndpoint
+from chronosdb.node.peers.rpc import Method, Respond, RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment, LeaseView, Propose
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.follower_reads import FollowerReads
@@ -53,8 +55,8 @@ logger = logging.getLogger(__name__)
 Q = TypeVar("Q")
 A = TypeVar("A")
 
-#: Items of one request that are processed concurrently.
-_CONCURRENCY: Final = 16
+#: Appends that write to their logs at the same time, bypassing the journal.
+_CONCURRENCY: Final = 32
 #: Timeout for a busy replica, e.g. one that is reopening, so that it does not delay a whole
 #: request. Both values are below the fence timeout in controller/elections.py.
 _TIMEOUT_S: Final = 0.3
@@ -91,6 +93,7 @@ class ReplicaManager:
         env: Environment,
         me: str,
         *,
+        loop: CommitLoop,
         calls: RpcEndpoint,
         peers: Peers,
         fences: Fences,
@@ -100,6 +103,7 @@ class ReplicaManager:
         options: ReplicationOptions | None = None,
     ) -> None:
         self._env = env
+        self._loop = loop
         self._calls = calls
         self._peers = peers
         self._lease = lease
@@ -112,6 +116,7 @@ class ReplicaManager:
         self._replicas: dict[tuple[int, int], Replica] = {}
         self._senders: dict[str, Sender] = {}
         self._nursery: trio.Nursery | None = None
+        self._appending = trio.CapacityLimiter(_CONCURRENCY)
         self._stopping = trio.Event()
         #: Awaited before a partition is served. All committed records are applied, and no more are
         #: until it returns.
@@ -139,11 +144,12 @@ class ReplicaManager:
             {},
             Repairer(me, calls, env.threads),
             watermarks,
+            loop.senders,
         )
         lease.watch(self._lease_changed)
         peers.watch(self._peer_is_up, lambda _peer: None)
         calls.serve("begin", _method(BeginRequest, self._serve_begin))
-        calls.serve("append", _method(AppendRequest, self._serve_append))
+        calls.serve_without_task("append", self._serve_append)
         calls.serve("fence", _method(FenceRequest, self.fence))
         calls.serve("handover", _method(TransferRequest, self.prepare_transfer))
         calls.serve("ready", _method(TransferRequest, self.ready))
@@ -160,7 +166,10 @@ class ReplicaManager:
             nursery.start_soon(self._repair_reported)
             nursery.start_soon(self._sync_watermarks)
             task_status.started()
-            await self._stopping.wait()
+            try:
+                await self._stopping.wait()
+            finally:
+                self._nursery = None
             nursery.cancel_scope.cancel()
 
     async def stop(self) -> None:
@@ -324,25 +333,57 @@ class ReplicaManager:
         replica = self._replicas.get((item.topic_id, item.partition))
         return BeginResult(Status.ABSENT, 0) if replica is None else await replica.begin(item)
 
-    async def _append(self, item: AppendItem) -> AppendResult:
-        replica = self._replicas.get((item.topic_id, item.partition))
-        return AppendResult(Status.ABSENT, 0) if replica is None else await replica.append(item)
-
     async def _serve_begin(self, begin: BeginRequest) -> BeginResponse:
         return BeginResponse(
             await _each_with_timeout(self._begin, begin.items, BeginResult(Status.AGAIN, 0))
         )
 
-    async def _serve_append(self, append: AppendRequest) -> AppendResponse:
-        return AppendResponse(await _each(self._append, append.items))
+    def _serve_append(self, peer: str, body: bytes, respond: Respond) -> None:
+        try:
+            items = decode(body, AppendRequest).items
+        except BadMessage as error:
+            logger.warning("peer %s sent a bad request: %s", peer, error)
+            respond(b"")
+        else:
+            self._loop.writers.soon(partial(self._append_all, items, respond))
+
+    def _append_all(self, items: Sequence[AppendItem], respond: Respond) -> None:
+        """Store a request's records in a turn of the commit loop; respond when all are durable."""
+        results: dict[int, AppendResult] = {}
+
+        def done(number: int, result: AppendResult) -> None:
+            results[number] = result
+            if len(results) == len(items):
+                respond(encode(AppendResponse([results[n] for n in range(len(items))])))
+
+        if not items:
+            respond(encode(AppendResponse([])))
+        for number, item in enumerate(items):
+            replica = self._replicas.get((item.topic_id, item.partition))
+            if replica is None or self._nursery is None:
+                done(number, AppendResult(Status.ABSENT, 0))
+            elif not replica.append_now(item, partial(done, number)):
+                self._nursery.start_soon(self._append, replica, item, partial(done, number))
+
+    async def _append(
+        self, replica: Replica, item: AppendItem, done: Callable[[AppendResult], None]
+    ) -> None:
+        async with self._appending:
+            done(await replica.append(item))
 
     def _sender(self, node: str) -> Sender:
-        """Return the task that replicates records to a peer node, starting it on first use."""
+        """Return the sender of records to a peer node, creating it on first use."""
         if node not in self._senders:
-            sender = Sender(self._env.threads, node, self._calls, self._peers, self._options)
-            self._senders[node] = sender
             assert self._nursery is not None
-            self._nursery.start_soon(sender.run)
+            self._senders[node] = Sender(
+                self._env.threads,
+                self._loop.senders,
+                self._nursery,
+                node,
+                calls=self._calls,
+                peers=self._peers,
+                options=self._options,
+            )
         return self._senders[node]
 
     def _peer_is_up(self, node: str) -> None:
@@ -394,23 +435,6 @@ async def _each_with_timeout(
             for number, request in enumerate(requests):
                 nursery.start_soon(one, number, request)
     return results
-
-
-async def _each(work: Callable[[Q], Awaitable[A]], requests: list[Q]) -> list[A]:
-    """Run `work` on all items with limited concurrency, and return the results in order."""
-    if len(requests) == 1:
-        return [await work(requests[0])]
-    results: dict[int, A] = {}
-    limit = trio.CapacityLimiter(_CONCURRENCY)
-
-    async def one(number: int, request: Q) -> None:
-        async with limit:
-            results[number] = await work(request)
-
-    async with trio.open_nursery() as nursery:
-        for number, request in enumerate(requests):
-            nursery.start_soon(one, number, request)
-    return [results[number] for number in range(len(requests))]
 
 
 def _key(identity: PartitionId) -> tuple[int, int]:

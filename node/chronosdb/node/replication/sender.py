@@ -1,14 +1,14 @@
 """Sends the replication requests of all locally led partitions to one peer.
 
-One task per peer batches pending work into few requests. Each partition has at most one request in
-flight, and idle partitions cost nothing.
+Each turn puts the partitions that have something to send into one request. A partition has at most
+one request in flight, and idle partitions cost nothing.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Callable, Sequence
+from functools import partial
 from heapq import heappop, heappush
 from itertools import count
 from typing import Final, TypeVar
@@ -17,7 +17,7 @@ import trio
 from msgspec import Struct
 
 from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.follower_progress import FollowerProgress
 from chronosdb.node.replication.messages import (
     ITEMS_MAX,
@@ -31,9 +31,9 @@ from chronosdb.node.replication.messages import (
     encode,
 )
 from chronosdb.node.replication.options import ReplicationOptions
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.wal import CorruptRecord
+from chronosdb.wal import CorruptRecord, LogClosed, OutOfFiles, OutOfRange
 
 logger = logging.getLogger(__name__)
 
@@ -45,8 +45,16 @@ _CALLS_MAX: Final = 4
 _CALL_S: Final = 10.0
 #: The timeout grows to allow for a link this slow, shared by all concurrent requests.
 _SLOW_BYTES_PER_S: Final = 32 * 1024
-#: A high watermark update waits this long for records to be sent with.
-_LINGER_S: Final = 0.01
+#: High watermark updates wait about this long for records to be sent with.
+_LINGER_MS: Final = 100
+#: Records that no commit waits for are collected for this long, unless they reach this size.
+_TRAIL_MS: Final = 20
+_TRAIL_BYTES: Final = 32 * 1024
+#: The weight of one request in the average response time.
+_WEIGHT: Final = 1 / 16
+#: The interval between checks of a send buffer that other traffic has filled.
+_BLOCKED_MS: Final = 10
+_UNREADABLE: Final = (CorruptRecord, LogClosed, OutOfFiles, OutOfRange)
 
 
 class Sender:
@@ -55,12 +63,18 @@ class Sender:
     def __init__(
         self,
         threads: Threads,
+        agenda: Agenda,
+        nursery: trio.Nursery,
         node: str,
+        *,
         calls: RpcEndpoint,
         peers: Peers,
         options: ReplicationOptions,
     ) -> None:
         self._threads = threads
+        self._agenda = agenda
+        #: Runs the reads for followers that are far behind.
+        self._nursery = nursery
         self._node = node
         self._calls = calls
         self._peers = peers
@@ -69,11 +83,18 @@ class Sender:
         self._followers: dict[FollowerProgress, None] = {}
         #: Followers with something to send, in the order in which they were woken.
         self._ready: dict[FollowerProgress, None] = {}
+        #: Followers that lack only the latest high watermark or log start.
+        self._lingering: dict[FollowerProgress, None] = {}
+        #: Followers that lack records which no commit waits for.
+        self._trailing: dict[FollowerProgress, None] = {}
+        #: The moving average of the peer's response time to appends.
+        self.response_s = 0.0
         #: A heap of scheduled checks: (time, tiebreaker, follower).
         self._later: list[tuple[float, int, FollowerProgress]] = []
         self._numbers = count()
-        self._wake = Signal()
-        self._in_flight = 0
+        #: The deadlines of the requests in flight, by their numbers.
+        self._in_flight: dict[int, float] = {}
+        self._reading = 0
         #: Replicas outside the ISR are throttled until this time.
         self._free_s = 0.0
 
@@ -91,12 +112,22 @@ class Sender:
         """Schedule a send to a follower, unless it is busy or backing off."""
         if not follower.busy and not _is_backing_off(follower):
             self._ready[follower] = None
-            self._wake.set()
+            self._agenda.soon(self._send)
+
+    def trail(self, follower: FollowerProgress) -> None:
+        """Schedule a send to a spare follower, together with the next few turns' records."""
+        if follower.backlog >= _TRAIL_BYTES:
+            self.wake(follower)
+            return
+        if not self._trailing:
+            self._agenda.after(_TRAIL_MS, self._end_trail)
+        self._trailing[follower] = None
 
     def linger(self, follower: FollowerProgress) -> None:
         """Schedule a send to a follower after a short delay, to allow batching."""
-        if not follower.busy and not _is_backing_off(follower) and follower not in self._ready:
-            self._schedule(follower, _LINGER_S)
+        if not self._lingering:
+            self._agenda.after(_LINGER_MS, self._end_linger)
+        self._lingering[follower] = None
 
     def peer_is_up(self) -> None:
         """Restart replication sessions when the peer connects, since it may have restarted."""
@@ -105,40 +136,55 @@ class Sender:
                 follower.failed()
                 follower.due_s = None
                 self.wake(follower)
-        self._wake.set()
 
-    async def run(self) -> None:
-        """Send replication requests to the peer, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            while True:
-                await self._wait()
-                while self._in_flight < _CALLS_MAX and (followers := self._gather()):
-                    self._in_flight += 1
-                    exchange = self._begin if followers[0].must_begin else self._append
-                    nursery.start_soon(exchange, followers)
+    def _end_trail(self) -> None:
+        trailing, self._trailing = self._trailing, {}
+        for follower in trailing:
+            follower.is_spare = False
+            self.wake(follower)
 
-    async def _wait(self) -> None:
-        """Wait until there may be something to send."""
-        now_s = trio.current_time()
-        wait_s = self._later[0][0] - now_s if self._later else float("inf")
-        if self._ready and not self._in_flight and self._peers.is_up(self._node):
-            # Other traffic has filled the send buffer, and no event signals when it drains.
-            wait_s = min(wait_s, _LINGER_S)
-        with trio.move_on_after(max(0.0, wait_s)):
-            await self._wake.wait()
-        now_s = trio.current_time()
-        while self._later and self._later[0][0] <= now_s:
-            due_s, _, follower = heappop(self._later)
-            if follower.due_s == due_s:
-                follower.due_s = None
-                self._ready[follower] = None
+    def _end_linger(self) -> None:
+        lingering, self._lingering = self._lingering, {}
+        for follower in lingering:
+            self.wake(follower)
 
     def _schedule(self, follower: FollowerProgress, delay_s: float) -> None:
         due_s = trio.current_time() + delay_s
         if follower.due_s is None or due_s < follower.due_s:
             follower.due_s = due_s
             heappush(self._later, (due_s, next(self._numbers), follower))
-            self._wake.set()
+            self._agenda.after(delay_s * 1000, self._check_deadlines)
+
+    def _check_deadlines(self) -> None:
+        """Wake the followers whose delay is over, and give up on overdue requests."""
+        now_s = trio.current_time()
+        while self._later and self._later[0][0] <= now_s:
+            due_s, _, follower = heappop(self._later)
+            if follower.due_s == due_s:
+                follower.due_s = None
+                self.wake(follower)
+        for number in [n for n, until_s in self._in_flight.items() if until_s <= now_s]:
+            self._calls.abandon(number)
+        if times := [*self._in_flight.values(), *(entry[0] for entry in self._later[:1])]:
+            self._agenda.after((min(times) - now_s) * 1000, self._check_deadlines)
+
+    def _send(self) -> None:
+        """Send requests for the ready followers, as far as the limits allow."""
+        while self._ready and len(self._in_flight) + self._reading < _CALLS_MAX:
+            if not self._peers.has_capacity(self._node):
+                if self._peers.is_up(self._node):  # No event signals when the buffer drains.
+                    self._agenda.after(_BLOCKED_MS, self._send)
+                return
+            if not (followers := self._gather()):
+                return
+            if followers[0].must_begin:
+                request = BeginRequest([follower.begin_item() for follower in followers])
+                self._request("begin", request, BeginResponse, partial(self._begun, followers))
+            elif any(follower.must_read_ahead for follower in followers):
+                self._reading += 1
+                self._nursery.start_soon(self._read_and_append, followers)
+            else:
+                self._append(followers)
 
     def _gather(self) -> list[FollowerProgress]:
         """Select the followers to include in the next request, and mark them busy.
@@ -146,8 +192,6 @@ class Sender:
         A request either starts replication sessions or carries records, so the selected followers
         all need the same kind of request.
         """
-        if not self._peers.is_up(self._node) or not self._peers.has_capacity(self._node):
-            return []
         gathered: list[FollowerProgress] = []
         nbytes = 0
         for follower in list(self._ready):
@@ -155,7 +199,7 @@ class Sender:
                 follower.over
                 or follower.busy
                 or not follower.has_updates
-                or self._must_wait(follower)
+                or (self._free_s and self._must_wait(follower))
             ):
                 del self._ready[follower]
                 continue
@@ -169,94 +213,120 @@ class Sender:
                 break
         return gathered
 
-    async def _begin(self, followers: Sequence[FollowerProgress]) -> None:
-        with self._busy(followers):
-            request = BeginRequest([follower.begin_item() for follower in followers])
-            begun = await self._request("begin", request, BeginResponse)
-            if begun is None or len(begun.answers) != len(followers):
-                for follower in followers:
-                    follower.failed()
-                return
+    def _begun(self, followers: Sequence[FollowerProgress], begun: BeginResponse | None) -> None:
+        if begun is None or len(begun.answers) != len(followers):
+            for follower in followers:
+                follower.failed()
+        else:
             for follower, response in zip(followers, begun.answers, strict=True):
                 if not follower.over:
                     follower.begun(response)
+        self._release(followers)
 
-    async def _append(self, followers: Sequence[FollowerProgress]) -> None:
-        with self._busy(followers):
-            rows = []
-            room = self._options.append_bytes
-            for follower in followers:
-                sent = follower.end_lsn, trio.current_time()
-                # Records written since the selection must not make the request too large.
-                item = await self._item(follower, room) if room > 0 else None
-                if item is not None:
+    async def _read_and_append(self, followers: Sequence[FollowerProgress]) -> None:
+        for follower in followers:
+            if follower.must_read_ahead:
+                try:
+                    await self._threads.run(follower.load, self._options.append_bytes)
+                except _UNREADABLE as error:
+                    self._unreadable(follower, error)
+        self._reading -= 1
+        self._append(followers)
+        self._agenda.soon(self._send)
+
+    def _append(self, followers: Sequence[FollowerProgress]) -> None:
+        rows: list[tuple[FollowerProgress, AppendItem, int]] = []
+        room = self._options.append_bytes
+        for follower in followers:
+            # Records written since the selection must not make the request too large.
+            if room > 0 and not (follower.must_begin or follower.must_read_ahead):
+                try:
+                    follower.load(room)
+                except _UNREADABLE as error:
+                    self._unreadable(follower, error)
+                else:
+                    item = follower.append_item()
                     room -= len(item.raw)
-                    rows.append((follower, item, sent))
-            nbytes = self._options.append_bytes - room
-            request = AppendRequest([item for _, item, _ in rows])
-            appended = await self._request("append", request, AppendResponse) if rows else None
-            if appended is None or len(appended.answers) != len(rows):
-                for follower, _, _ in rows:
-                    follower.failed()
-                return
-            for (follower, item, sent), response in zip(rows, appended.answers, strict=True):
-                if not follower.over:
-                    follower.appended(item, response, *sent)
-            self._throttle(followers, nbytes)
+                    rows.append((follower, item, follower.end_lsn))
+                    continue
+            self._release([follower])
+        if rows:
+            done = partial(self._appended, rows, trio.current_time())
+            self._request("append", AppendRequest([row[1] for row in rows]), AppendResponse, done)
 
-    async def _item(self, follower: FollowerProgress, max_bytes: int) -> AppendItem | None:
-        try:
-            return await follower.append_item(max_bytes, self._threads)
-        except CorruptRecord as error:
+    def _appended(
+        self,
+        rows: Sequence[tuple[FollowerProgress, AppendItem, int]],
+        sent_s: float,
+        appended: AppendResponse | None,
+    ) -> None:
+        followers = [row[0] for row in rows]
+        if appended is None or len(appended.answers) != len(rows):
+            for follower in followers:
+                follower.failed()
+        else:
+            self.response_s += (trio.current_time() - sent_s - self.response_s) * _WEIGHT
+            for (follower, item, sent_lsn), response in zip(rows, appended.answers, strict=True):
+                if not follower.over:
+                    follower.appended(item, response, sent_lsn, sent_s)
+            if self._options.catch_up_bytes_per_s:
+                self._throttle(followers, sum(len(row[1].raw) for row in rows))
+        self._release(followers)
+
+    def _unreadable(self, follower: FollowerProgress, error: Exception) -> None:
+        if isinstance(error, CorruptRecord):
             logger.warning(
                 "partition %s: cannot send a corrupt record to peer %s: %s",
                 follower.name,
                 self._node,
                 error,
             )
-            follower.failed()
-            return None
+        follower.failed()
 
-    async def _request(self, method: str, request: Struct, kind: type[T]) -> T | None:
-        """Send a request and return its response, or None on failure or timeout."""
-        body = encode(request)
-        with trio.move_on_after(_CALL_S + _CALLS_MAX * len(body) / _SLOW_BYTES_PER_S):
+    def _request(
+        self, method: str, request: Struct, kind: type[T], done: Callable[[T | None], None]
+    ) -> None:
+        """Send a request, and call `done` with its response, or None on failure or timeout."""
+
+        def answered(body: bytes | None) -> None:
+            assert number is not None
+            del self._in_flight[number]
+            response = None
             try:
-                return decode(await self._calls.request(self._node, method, body), kind)
-            except RpcFailed:
-                return None
+                response = None if body is None else decode(body, kind)
             except BadMessage as error:
                 logger.warning(
                     "peer %s sent a bad response to the %s request: %s", self._node, method, error
                 )
-        return None
+            if self._ready:
+                self._agenda.soon(self._send)
+            self._agenda.run_after(partial(done, response))
 
-    @contextmanager
-    def _busy(self, followers: Sequence[FollowerProgress]) -> Iterator[None]:
-        """Keep `followers` busy while the `with` block sends a request to them.
+        body = encode(request)
+        if (number := self._calls.call(self._node, method, body, answered)) is None:
+            done(None)
+            return
+        timeout_s = _CALL_S + _CALLS_MAX * len(body) / _SLOW_BYTES_PER_S
+        self._in_flight[number] = trio.current_time() + timeout_s
+        self._agenda.after(timeout_s * 1000, self._check_deadlines)
 
-        On exit, mark them idle, and schedule another send for those that need one.
-        """
-        try:
-            yield
-        finally:
-            self._in_flight -= 1
-            self._wake.set()
-            for follower in followers:
-                follower.busy = False
-                if follower.over:
-                    pass
-                elif follower.must_begin:
-                    self._schedule(follower, follower.pause_s())
-                elif follower.backlog:
-                    self.wake(follower)
-                elif follower.has_updates:
-                    self.linger(follower)
+    def _release(self, followers: Sequence[FollowerProgress]) -> None:
+        """Mark followers idle after a request, and schedule another for those that need one."""
+        for follower in followers:
+            follower.busy = False
+            if follower.over:
+                pass
+            elif follower.must_begin:
+                self._schedule(follower, follower.pause_s())
+            elif follower.backlog:
+                (self.trail if follower.is_spare else self.wake)(follower)
+            elif follower.is_behind:
+                self.linger(follower)
 
     def _throttle(self, followers: Sequence[FollowerProgress], nbytes: int) -> None:
         """Charge the bytes sent to replicas outside the ISR against the catch-up rate limit."""
-        rate = self._options.catch_up_bytes_per_s
-        if rate and not any(follower.counts for follower in followers):
+        if not any(follower.counts for follower in followers):
+            rate = self._options.catch_up_bytes_per_s
             self._free_s = max(self._free_s, trio.current_time()) + nbytes / rate
 
     def _must_wait(self, follower: FollowerProgress) -> bool:
@@ -270,4 +340,4 @@ class Sender:
 
 def _is_backing_off(follower: FollowerProgress) -> bool:
     """Return whether a follower is waiting out the retry delay after a failed request."""
-    return follower.must_begin and follower.due_s is not None
+    return follower.due_s is not None and follower.must_begin

@@ -16,45 +16,15 @@ from typing import Final
 import trio
 
 from chronosdb.node.runtime.alarm import Alarm
+from chronosdb.node.runtime.signal import Signal
 
 _CHECK_EVERY_S: Final = 0.5
 _STEP_NS: Final = 5_000_000
-#: Longer waits get no trio deadline, which would add a tenth to the cost of a single publish;
-#: `watch` wakes them this long before they end. Spans two check intervals.
+#: Longer waits get no timer: `watch` wakes them this long before they end. Spans two check
+#: intervals.
 _SOON_MS: Final = 1000
 #: A step forward up to this size may be time that really passed, as on a suspended host.
 CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
-
-
-class Signal:
-    """An auto-resetting event with a single waiter. Repeated `set` calls coalesce."""
-
-    def __init__(self) -> None:
-        #: Whether the next wait returns at once.
-        self.raised = False
-        #: The waiting task. Invariant: when this is cleared, that task has been rescheduled.
-        self._waiter: trio.lowlevel.Task | None = None
-
-    def set(self) -> None:
-        """Wake the waiter, or make its next wait return at once."""
-        self.raised = True
-        if self._waiter is not None:
-            trio.lowlevel.reschedule(self._waiter)
-            self._waiter = None
-
-    async def wait(self) -> None:
-        """Wait until the signal is set, then clear it."""
-        if self.raised:
-            await trio.lowlevel.checkpoint()
-        else:
-            assert self._waiter is None, "only one task may wait on a Signal"
-            self._waiter = trio.lowlevel.current_task()
-            await trio.lowlevel.wait_task_rescheduled(self._abort_wait)
-        self.raised = False
-
-    def _abort_wait(self, _raise_cancel: object) -> trio.lowlevel.Abort:
-        self._waiter = None
-        return trio.lowlevel.Abort.SUCCEEDED
 
 
 class Clock:
@@ -71,6 +41,10 @@ class Clock:
         self._alarm = alarm
         #: Each timed waiter's signal, with the wall time at which `watch` must wake it.
         self._waiting: dict[Signal, float] = {}
+        #: The waiters that the alarm must wake, each with its deadline on trio's clock.
+        self._alarmed: dict[Signal, float] = {}
+        #: The number of clock steps that `watch` has seen.
+        self.steps = 0
         #: Whether `watch` is running.
         self._watched = False
         #: Wall time minus monotonic time when `watch` began.
@@ -110,16 +84,18 @@ class Clock:
         is_soon = not self._watched or left_s * 1000 <= _SOON_MS
         self._waiting[signal] = inf if is_soon else until_ms - _SOON_MS
         try:
-            if is_soon:
-                deadline_s = trio.current_time() + left_s
-                if self._alarm is not None:
-                    self._alarm.ring_at(deadline_s)
-                with trio.move_on_at(deadline_s):
-                    await signal.wait()
-            else:
+            if not is_soon:
                 await signal.wait()
+            elif self._alarm is not None and self._alarm.is_running:
+                self._alarmed[signal] = deadline_s = trio.current_time() + left_s
+                self._alarm.ring_at(deadline_s)
+                await signal.wait()
+            else:
+                with trio.move_on_after(left_s):
+                    await signal.wait()
         finally:
             del self._waiting[signal]
+            self._alarmed.pop(signal, None)
 
     async def watch(self) -> None:
         """Poll the wall clock until cancelled, and wake the tasks whose deadline is near.
@@ -128,8 +104,18 @@ class Clock:
         """
         async with trio.open_nursery() as nursery:
             if self._alarm is not None:
-                nursery.start_soon(self._alarm.run)
+                nursery.start_soon(self._alarm.run, self._ring)
             await self._poll()
+
+    def _ring(self, now_s: float) -> float:
+        """Wake the waiters whose deadline has come, and return the next deadline."""
+        next_s = inf
+        for signal, deadline_s in self._alarmed.items():
+            if deadline_s <= now_s:
+                signal.set()
+            else:
+                next_s = min(next_s, deadline_s)
+        return next_s
 
     async def _poll(self) -> None:
         offset = self._first_offset_ns = self._offset_ns()
@@ -140,6 +126,7 @@ class Clock:
                 now_ms: float = self.now_ms()
                 if abs(self._offset_ns() - offset) > _STEP_NS:
                     offset = self._offset_ns()
+                    self.steps += 1
                     now_ms = inf
                 for signal in [s for s, from_ms in self._waiting.items() if from_ms <= now_ms]:
                     signal.set()

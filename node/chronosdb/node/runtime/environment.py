@@ -21,7 +21,7 @@ from typing_extensions import override
 from chronosdb import wal
 from chronosdb.node.runtime.alarm import Alarm
 from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.streams import Stream, TcpListener, open_listeners
+from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
 from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wal import Disk, KeyValue
@@ -96,7 +96,7 @@ class TcpNetwork(Network):
     @override
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
         try:
-            return await trio.open_tcp_stream(host, port)
+            return TcpStream(await trio.open_tcp_stream(host, port))
         except (UnicodeError, OverflowError) as error:
             # Raised before connecting, for a malformed host ("n4..lan") or port (10**20).
             raise OSError(f"cannot connect to host {host!r}, port {port}: {error}") from error

@@ -12,7 +12,7 @@ from typing import Final, final
 
 import trio
 
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.signal import Signal
 
 _BUFFER_BYTES: Final = 256 * 1024
 

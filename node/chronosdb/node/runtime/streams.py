@@ -1,4 +1,4 @@
-"""Byte streams for incoming connections, and their TCP implementation.
+"""Byte streams for the node's connections, and their TCP implementation.
 
 Event loop iterations and system calls dominate the cost of a request, so these streams save on
 both. They send and receive without resuming a task. They also call recv only once the socket is
@@ -25,7 +25,7 @@ Receiver: TypeAlias = Callable[[bytes | bytearray | memoryview], bool]
 
 
 class Stream(trio.abc.HalfCloseableStream):
-    """An accepted connection that also supports non-blocking sends."""
+    """A connection that also supports non-blocking sends."""
 
     def send_now(self, data: bytes) -> int:
         """Send as much of `data` as possible without blocking; return the number of bytes sent.

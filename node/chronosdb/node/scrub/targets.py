@@ -26,7 +26,7 @@ class ScrubTarget(Protocol):
 
     @property
     def log_lock(self) -> trio.Lock:
-        """The lock that is held while the log is truncated or replaced."""
+        """The lock that is held for every change to the log."""
         ...
 
     async def repair_record(self, opened: OpenReplica, lsn: int, /) -> bool:
@@ -39,8 +39,7 @@ class StandaloneTarget:
 
     def __init__(self, partition: Partition) -> None:
         self.identity = partition.id
-        #: Never contended: a standalone log is neither truncated nor replaced.
-        self.log_lock = trio.Lock()
+        self.log_lock = partition.log_lock
         self._partition = partition
         self._opened = OpenReplica(partition.history().log, partition.state, partition.state.epochs)
 

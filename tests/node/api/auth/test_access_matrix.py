@@ -1,6 +1,7 @@
 """Every operation against every verb."""
 
 from contextlib import closing, suppress
+from inspect import isawaitable
 
 import pytest
 from msgspec.structs import astuple
@@ -108,7 +109,9 @@ async def test_session_calls_on_a_node_that_forwards(autojump_clock, monkeypatch
             with closing(await service.login(Credentials(token))) as session:
                 session.forwards = True
                 try:
-                    await getattr(session, name)(*CALLS[name][1], **KEYWORDS.get(name, {}))
+                    result = getattr(session, name)(*CALLS[name][1], **KEYWORDS.get(name, {}))
+                    if isawaitable(result):
+                        await result
                 except AuthError:
                     return False
                 except InvalidArgument:

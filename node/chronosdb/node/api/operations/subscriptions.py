@@ -46,7 +46,7 @@ class SubscriptionOperations(BaseSession):
     ) -> None:
         """Acknowledge delivered events and wait until the acknowledgement is committed."""
         acked = Future[ChronosError | None]()
-        await self.submit_ack(subscription, partition, runs, since_ms, done=acked.set)
+        self.submit_ack(subscription, partition, runs, since_ms, done=acked.set)
         await _succeeded(acked)
 
     async def nack(
@@ -105,12 +105,13 @@ class SubscriptionOperations(BaseSession):
         return join
 
     @operation(Action.CONSUME, _joined_group, m.Ack)
-    async def submit_ack(
+    def submit_ack(
         self,
         subscription: int,
         partition: int,
         runs: memoryview,
         since_ms: int = 0,
+        background: bool = False,
         *,
         done: Done[None],
     ) -> None:
@@ -121,7 +122,8 @@ class SubscriptionOperations(BaseSession):
         """
         member = self._member(subscription)
         dispatcher = self._broker.partition(member.topic, partition).dispatcher
-        dispatcher.ack(member.group, decode_runs(runs), done, since_ms, member.id)
+        acked = decode_runs(runs)
+        dispatcher.ack(member.group, acked, done, since_ms, member.id, awaited=not background)
 
     @operation(Action.CONSUME, _joined_group, m.Nack)
     async def submit_nack(
@@ -202,14 +204,14 @@ class SubscriptionOperations(BaseSession):
         return memoryview(encode_runs(claimed))
 
     @operation(Action.CONSUME, on_session, m.Idle)
-    async def report_idle(self, subscription: int) -> None:
+    def report_idle(self, subscription: int) -> None:
         """Record that a subscription has a free handler. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
             member.idle = True
             member.wake()
 
     @operation(Action.CONSUME, on_session, m.Credit)
-    async def grant_credits(self, subscription: int, credits: int) -> None:  # noqa: A002
+    def grant_credits(self, subscription: int, credits: int) -> None:  # noqa: A002
         """Let a subscription receive `credits` more events. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
             member.grant(credits)

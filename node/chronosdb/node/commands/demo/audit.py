@@ -10,7 +10,16 @@ from chronosdb.node.commands.log import find_live_logs
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import Cursor
-from chronosdb.wal import CorruptRecord, Disk, Log, LogOptions, Record, VerifyReport, verify
+from chronosdb.wal import (
+    CorruptRecord,
+    Disk,
+    Log,
+    LogOptions,
+    Record,
+    VerifyReport,
+    verify,
+    with_journal,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,6 +148,7 @@ def gather(histories: Sequence[History], group: str) -> Evidence:
 
 def read_histories(disk: Disk, directory: str) -> list[History]:
     """Read the history of every log under `directory`. The node must be stopped."""
+    disk = with_journal(disk)
     return [_read(disk, path) for path in find_live_logs(disk, directory)]
 
 

@@ -17,8 +17,8 @@ from chronosdb.node.frontends.kafka.dispatch import Dispatcher
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.primitives import INT32
 from chronosdb.node.frontends.native.outbox import Outbox
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire.errors import ChronosError, ProtocolError
 from chronosdb.wire.limits import MAX_FRAME_BYTES, MAX_HANDSHAKE_FRAME_BYTES

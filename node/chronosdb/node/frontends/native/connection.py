@@ -14,7 +14,8 @@ from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.native.outbox import Outbox
 from chronosdb.node.frontends.native.requests import Requests
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import Role, Session, State
 from chronosdb.wire import messages as m
@@ -56,10 +57,12 @@ class Connection:
         service: Service,
         welcome: Callable[[], m.Welcome],
         options: ConnectionOptions,
+        turns: Agenda,
     ) -> None:
         self._stream = stream
         self._options = options
         self._protocol = Session(Role.SERVER)
+        self._turns = turns
         self._outbox = Outbox(stream)
         self._requests = Requests(
             service,
@@ -120,7 +123,7 @@ class Connection:
     async def _read(self) -> None:
         """Read and handle messages until the client disconnects or violates the protocol.
 
-        Publishes are handled as they arrive, in `_received`. This task resumes only for the rest.
+        Publishes and acks are handled as they arrive, in `_received`. This task does the rest.
         """
         try:
             self._waiting_since_s = trio.current_time()
@@ -168,9 +171,9 @@ class Connection:
             if message is None:
                 self._partial_since_s = self._ping_if_slow()
                 break
-            if not isinstance(message, (m.Publish, m.Replace)):
+            if (handler := self._requests.without_task.get(type(message))) is None:
                 return partial(self._handle, message)
-            if (work := self._requests.publish(message)) is not None:
+            if (work := handler(message)) is not None:
                 return work
         else:
             self._partial_since_s = None
@@ -252,11 +255,12 @@ class Connection:
         outbox = self._outbox
         is_closing = type(message) is m.Closing
         if not outbox.closing and (self._protocol.state is not State.CLOSED or is_closing):
-            # Responses share a write if more of them are coming. Due events do not wait for them.
-            immediate = self._waiting_since_s is not None and (
-                not self._requests.unanswered or isinstance(message, m.Deliver)
-            )
-            outbox.add(self._protocol.send(message), immediate=immediate)
+            frame = self._protocol.send(message)
+            if not self._turns.is_running:
+                # Responses share a write while more requests are being read.
+                outbox.add(frame, immediate=self._waiting_since_s is not None)
+            elif outbox.hold(frame):
+                self._turns.soon(outbox.flush)
         if is_closing:
             outbox.close()
 

@@ -6,7 +6,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
-from chronosdb.node.runtime.clock import Signal
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
 
 #: Deliveries pause while this many bytes are queued.
@@ -29,6 +29,7 @@ class Outbox:
         self._filled = Signal()
         #: Whether the writer task is in the middle of a write.
         self._sending = False
+        self._is_holding = False
         self.closing = False
         #: Whether deliveries are paused because the client may be gone.
         self.held = False
@@ -56,6 +57,25 @@ class Outbox:
         self._frames.append(frame)
         self._nbytes += len(frame)
         self._filled.set()
+
+    def hold(self, frame: bytes) -> bool:
+        """Queue a frame without waking the writer task; return True if `flush` must follow."""
+        self._frames.append(frame)
+        self._nbytes += len(frame)
+        must_flush, self._is_holding = not self._is_holding, True
+        return must_flush
+
+    def flush(self) -> None:
+        """Write the held frames now if they are few, and leave the rest to the writer task."""
+        self._is_holding = False
+        if self._nbytes <= _WRITE_BYTES and self._frames and not self._sending:
+            data = b"".join(self._frames)
+            self._frames.clear()
+            if rest := data[self._stream.send_now(data) :]:
+                self._frames.append(rest)
+            self._nbytes = len(rest)
+        if self._frames:
+            self._filled.set()
 
     def close(self) -> None:
         """Close the queue: its writer task ends once the queued frames are written."""

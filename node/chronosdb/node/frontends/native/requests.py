@@ -32,7 +32,6 @@ _IMMEDIATE: Final = frozenset(
 _PIPELINED: Final[dict[type, _Operation]] = {
     m.Get: Session.submit_get,
     m.Change: Session.submit_change,
-    m.Ack: Session.submit_ack,
     m.Nack: Session.submit_nack,
 }
 #: Any other request is served, in a task of its own, by the first operation that declares it.
@@ -62,9 +61,18 @@ class Requests:
         self.unanswered = 0
         #: Whether the client sends keepalive pings, so that silence suggests a failure.
         self.pinged = False
+        #: The handlers of the frequent messages, which are called as each arrives. If one returns
+        #: work, that must finish before the next message is handled.
+        self.without_task: dict[type, Callable[[Any], Work | None]] = {
+            m.Publish: self._publish,
+            m.Replace: self._publish,
+            m.Ack: self._ack,
+            m.Credit: self._credit,
+            m.Idle: self._idle,
+        }
 
     async def handle(self, message: m.Message) -> Work | None:
-        """Start handling a request other than a publish. Errors are sent as responses.
+        """Start handling a message that is not in `without_task`. Errors are sent as responses.
 
         If the request needs a task of its own, return the async function to run in that task.
 
@@ -83,8 +91,25 @@ class Requests:
             self._respond(number, m.Failed, error)
             return None
 
-    def publish(self, message: m.Publish | m.Replace) -> Work | None:
-        """Queue a publish. If work is returned, it must finish before the next request starts."""
+    def _ack(self, ack: m.Ack) -> None:
+        self.unanswered += 1
+        done = partial(self._respond, ack.request, m.Done)
+        try:
+            self.session.submit_ack(
+                ack.subscription, ack.partition, ack.runs, ack.since_ms, ack.background, done=done
+            )
+        except ChronosError as error:
+            done(error)
+
+    def _credit(self, message: m.Credit) -> None:
+        with suppress(AuthError):  # There is no response in which to report a denial.
+            self.session.grant_credits(message.subscription, message.credits)
+
+    def _idle(self, message: m.Idle) -> None:
+        with suppress(AuthError):
+            self.session.report_idle(message.subscription)
+
+    def _publish(self, message: m.Publish | m.Replace) -> Work | None:
         nbytes = len(message.batch)
         self.unanswered += 1
         self.inflight_bytes += nbytes
@@ -118,12 +143,8 @@ class Requests:
             self._send(m.LeadersChanged(topic))
 
     async def _notify(self, message: m.Message) -> None:
-        """Handle a client's handshake, flow-control or end-of-replay message."""
+        """Handle a client's handshake, or its flow control or end of a replay."""
         match message:
-            case m.Credit():
-                await self.session.grant_credits(message.subscription, message.credits)
-            case m.Idle():
-                await self.session.report_idle(message.subscription)
             case m.ReplayCredit():
                 await self.session.grant_replay_credit(message.stream, message.credit)
             case m.ReplayEnd():

@@ -17,8 +17,8 @@ import trio
 from chronosdb.node.partition.index.builder import Builder
 from chronosdb.node.partition.index.event_index import EventIndex, Plan
 from chronosdb.node.partition.index.index_file import UnusableIndex
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 
 logger = logging.getLogger(__name__)

@@ -5,11 +5,10 @@ It is only an optimization. An event that it missed is read when a group needs i
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import Final
-
-import trio
 
 from chronosdb.node.partition.index.lookup import EVENTS_MAX
 from chronosdb.node.partition.reading.fetcher import Fetcher
@@ -18,7 +17,8 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.page import streaks
 from chronosdb.node.partition.stored.reader import Slice, count_of
 from chronosdb.node.partition.views.timers import Timers
-from chronosdb.node.runtime.clock import Clock, Signal
+from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.clock import Clock
 from chronosdb.wal import WalError
 
 #: One read covers up to `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.
@@ -26,9 +26,10 @@ _LEAD_MS: Final = 2000
 _SPAN_MS: Final = 1000
 #: A page is kept this long after its last event was due.
 _KEEP_MS: Final = 250
-#: Pauses when there is nothing to read, and between reads.
-_IDLE_S: Final = 0.1
-_PAUSE_S: Final = 0.005
+#: The checks of all partitions share turns at this interval.
+_TICK_MS: Final = 100
+#: The pause between reads.
+_PAUSE_MS: Final = 5
 #: A reading thread competes with deliveries for the interpreter, so reads are as short as they can
 #: be while each index file still yields enough events to be worth opening.
 _EVENTS_MIN: Final = 1024
@@ -41,24 +42,46 @@ class Prefetcher:
     """Holds the events of one partition that are due next."""
 
     def __init__(
-        self, clock: Clock, timers: Timers, fetcher: Fetcher, is_wanted: Callable[[], bool]
+        self,
+        clock: Clock,
+        agenda: Agenda,
+        timers: Timers,
+        fetcher: Fetcher,
+        *,
+        is_wanted: Callable[[], bool],
+        spawn: Callable[[Callable[[], Awaitable[None]]], None],
     ) -> None:
         """Create a prefetcher that reads only while `is_wanted()` reports a caught-up consumer."""
         self._clock = clock
+        self._agenda = agenda
         self._timers = timers
         self._fetcher = fetcher
         self._is_wanted = is_wanted
+        self._spawn = spawn
         #: Invariant: in (due time, offset) order.
         self._buffer = PageBuffer(fetcher.resources)
         #: Events due before this have been dealt with.
         self._until_ms = 0
-        self._wake = Signal()
-        #: Call this when the timers or the groups have changed.
-        self.wake = self._wake.set
+        #: Whether `wake` has nothing to add: a check is imminent, a read is running, or it is closed.
+        self._is_awake = False
+
+    def wake(self) -> None:
+        """Check soon what is due next. Call this when the timers or the groups have changed."""
+        if not self._is_awake:
+            self._is_awake = True
+            self._agenda.after(1, self._check, _TICK_MS)
+
+    def close(self) -> None:
+        """Stop prefetching, and free the events."""
+        self._is_awake = True
+        self._agenda.cancel(self._check)
+        self._buffer.clear()
 
     def slices(self, due: Due) -> list[Slice]:
         """Return the requested events, stopping at the first that is not prefetched or cached."""
         cached, offsets = self._fetcher.cached, due.offsets.tolist()
+        if not self._buffer.pages:
+            return cached.slices(offsets)
         first = (due.due_ms[0], offsets[0])
         later = (p for p in self._buffer.pages if (p.due.due_ms[-1], p.keys[-1]) >= first)
         if (held := next(later, None)) is None:
@@ -75,23 +98,25 @@ class Prefetcher:
                 break
         return found
 
-    async def run(self) -> None:
-        """Prefetch until cancelled."""
-        try:
-            while True:
-                now_ms = self._clock.now_ms()
-                self._drop_outdated(now_ms)
-                next_ms = self._timers.next_wakeup_ms() if self._is_wanted() else None
-                start_ms = None if next_ms is None else max(next_ms, self._until_ms) - _LEAD_MS
-                if start_ms is not None and start_ms <= now_ms and (limit := self._limit()):
-                    await self._load(max(now_ms, start_ms + _LEAD_MS), limit)
-                    await trio.sleep(_PAUSE_S)
-                    continue
-                if not self._buffer.pages:
-                    await self._clock.wait(self._wake, start_ms)
-                await trio.sleep(_IDLE_S)
-        finally:
-            self._buffer.clear()
+    def _check(self) -> None:
+        now_ms, cached = self._clock.now_ms(), self._fetcher.cached
+        self._drop_outdated(now_ms)
+        next_ms = self._timers.next_wakeup_ms() if self._is_wanted() else None
+        start_ms = None if next_ms is None else max(next_ms, self._until_ms, now_ms)
+        while start_ms is not None and start_ms - _LEAD_MS <= now_ms and (limit := self._limit()):
+            self._until_ms = start_ms + _SPAN_MS
+            due = self._timers.upcoming(start_ms, self._until_ms, limit)
+            if due.size > _FEW or not all(map(cached.stored, due.offsets.tolist())):
+                self._is_awake = True
+                self._agenda.cancel(self._check)
+                self._spawn(partial(self._load, due, start_ms, limit))
+                return
+            start_ms = self._until_ms
+        self._is_awake = False
+        if self._buffer.pages:
+            self.wake()
+        elif start_ms is not None:
+            self._agenda.after(start_ms - _LEAD_MS - now_ms, self._check, _TICK_MS)
 
     def _drop_outdated(self, now_ms: int) -> None:
         buffer = self._buffer
@@ -107,12 +132,8 @@ class Prefetcher:
         wanted = min(EVENTS_MAX, max(_EVENTS_MIN, _EVENTS_PER_FILE * fetcher.index_files))
         return min(wanted, fetcher.resources.share() // fetcher.event_bytes)
 
-    async def _load(self, start_ms: int, limit: int) -> None:
+    async def _load(self, due: Due, start_ms: int, limit: int) -> None:
         fetcher = self._fetcher
-        self._until_ms = start_ms + _SPAN_MS
-        due = self._timers.upcoming(start_ms, self._until_ms, limit)
-        if due.size <= _FEW and all(map(fetcher.cached.event, due.offsets.tolist())):
-            return
         nbytes = min(limit, due.size) * fetcher.event_bytes
         # The delivery that needs an unreadable event reports it.
         with suppress(WalError), fetcher.resources.reserve(nbytes) as granted:
@@ -121,3 +142,4 @@ class Prefetcher:
             count = self._buffer.extend(pages, due, due.offsets)
             if count < due.size or count == limit:
                 self._until_ms = max(start_ms + 1, int(due.due_ms[count - 1]))
+        self._agenda.after(_PAUSE_MS, self._check)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Final, NamedTuple
 
@@ -16,6 +17,9 @@ from chronosdb.wire.messages import Deliver
 
 #: A frame is closed when it has grown past this; one event may be larger.
 FRAME_BYTES: Final = 1024 * 1024
+
+#: The position, offset, publish time and attempt of one event, which needs no numpy.
+_ONE: Final = struct.Struct("<qqqH")
 
 #: The index of a slice's first event among the granted events, and the slice.
 _Piece = tuple[int, Slice]
@@ -54,8 +58,28 @@ def deliveries(
     lease_ms: int,
     since_ms: int = 0,
     expiry: ExpiryFilter,
-) -> Iterator[Delivery]:
+) -> Iterable[Delivery]:
     """Lazily build delivery frames for the loaded events that have not expired."""
+    head, (stored, start, stop) = (subscription, partition), loaded.slices[0]
+    batch = stored.batch
+    if len(loaded.slices) > 1 or stop - start > 1 or batch.expiry_len or batch.has_targeted:
+        return _deliveries(loaded, grants, head, (sent_ms, lease_ms, since_ms), expiry)
+    due_ms, expiry.done = loaded.due.due_ms.item(0), 1
+    numbers = grants[0].start, loaded.due.offsets.item(0), stored.published_at(start)
+    view = memoryview(_ONE.pack(*numbers, grants[0].attempt))
+    columns = view[:8], view[8:16], view[16:24], view[24:], memoryview(batch.one(start, due_ms))
+    frame = Deliver(*head, max(sent_ms, due_ms), lease_ms, *columns, since_ms)
+    return (Delivery(frame, loaded.due.due_ms[:1], 1),)
+
+
+def _deliveries(
+    loaded: Loaded,
+    grants: Sequence[Grant],
+    head: tuple[int, int],
+    times_ms: tuple[int, int, int],
+    expiry: ExpiryFilter,
+) -> Iterator[Delivery]:
+    (subscription, partition), (sent_ms, lease_ms, since_ms) = head, times_ms
     positions = positions_of(grants)
     due_ms, offsets = loaded.due
     attempts = np.repeat(

@@ -9,6 +9,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 Int64s = NDArray[np.int64]
+#: Up to this many events, a loop in Python is faster than numpy's fixed cost per call.
+FEW: Final = 8
 
 
 class Due(NamedTuple):

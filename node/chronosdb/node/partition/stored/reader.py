@@ -198,6 +198,8 @@ class CachedRecords:
 
     def slices(self, offsets: list[int]) -> list[Slice]:
         """Return the events at `offsets`, up to the first that is not cached."""
+        if len(offsets) == 1:
+            return [one] if (one := self.event(offsets[0])) else []
         return list(_slices(self.stored, offsets))
 
     def fired(self, runs: Iterable[Run]) -> Due:

@@ -46,6 +46,8 @@ _GROUPS: Final = b"group:"
 _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
+_EVENT_KINDS: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
+_GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
 _SAVE_EVERY: Final = 16 * 1024 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
 _VIEWS_VERSION: Final = 12
@@ -63,7 +65,7 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     epoch: int
     rewritten_lsn: int
     epoch_starts: list[EpochStart]
-    #: With `fsync` "periodic" the log need not be durable up to `applied_lsn`.
+    #: The log's own files need not be durable up to `applied_lsn`.
     durable_lsn: int = 0
 
 
@@ -193,9 +195,9 @@ class PartitionState:
     def _apply_body(
         self, record: Record, value: Stored | Fired | None, ids: Mapping[bytes, int] | None
     ) -> None:
-        if record.kind in {Kind.PUBLISH, Kind.FIRE}:
+        if record.kind in _EVENT_KINDS:
             self._apply_events(record, value or decode(record), ids)
-        elif record.kind in {Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS}:
+        elif record.kind in _GROUP_KINDS:
             self._apply_to_groups(record)
         elif record.kind == Kind.ATOMIC:
             for part in records.parts(record):
@@ -386,7 +388,7 @@ class PartitionState:
             self.epoch,
             self.rewritten_lsn,
             list(self.epochs.epoch_starts),
-            min(self.applied_lsn, self._log.synced_lsn),
+            min(self.applied_lsn, self._log.flushed_lsn),
         )
         counts, spent = self.timers.counts.begin_checkpoint(self.applied_lsn, self.timers.pending)
         puts = chain(

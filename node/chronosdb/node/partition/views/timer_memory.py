@@ -27,17 +27,19 @@ class TimerMemory:
         self.dedup = dedup or DedupMemory()
         self._nbytes = nbytes
         self._partitions: set[str] = set()
+        #: The number of timers that each partition may keep in memory.
+        self.share = self._share()
 
     def join(self, partition: str) -> None:
         """Give a partition an equal share of the node's memory for timers."""
         self._partitions.add(partition)
+        self.share = self._share()
 
     def leave(self, partition: str) -> None:
         """Release a partition's share of the node's memory for timers, if it has one."""
         self._partitions.discard(partition)
+        self.share = self._share()
 
-    @property
-    def share(self) -> int:
-        """The number of timers that each partition may keep in memory."""
+    def _share(self) -> int:
         each = self._nbytes // TIMER_BYTES // max(1, len(self._partitions))
         return max(_MIN_TIMERS, each)

@@ -184,7 +184,7 @@ class Timers:
         """
         for due in self._incoming:
             valid = self._valid(due)
-            if valid.size:
+            if len(valid.offsets):
                 self._slices.add(valid)
                 self._insert(valid)
         self._incoming.clear()
@@ -198,15 +198,16 @@ class Timers:
         """Take at most `limit` timers due at `now_ms` out of the wheel; the caller fires them."""
         assert not self._incoming
         self._keep_share(now_ms)
-        taken = [Due(*self.wheel.expire(now_ms, limit))]
-        if not taken[0].size and not self._is_past_horizon(now_ms):
-            self._taken_ms = None
-            return taken[0]
-        while (left := limit - sum(due.size for due in taken)) and self._is_past_horizon(now_ms):
-            self._load_at_once()
-            taken.append(Due(*self.wheel.expire(now_ms, left)))
-        due = self._valid(joined(taken))
-        self._taken_ms = int(due.due_ms[0]) if due.size else None
+        due = Due(*self.wheel.expire(now_ms, limit))
+        if self._horizon_ms is not None:
+            taken = [due]
+            while self._is_past_horizon(now_ms) and (left := limit - sum(d.size for d in taken)):
+                self._load_at_once()
+                taken.append(Due(*self.wheel.expire(now_ms, left)))
+            due = joined(taken)
+        if len(due.offsets):
+            due = self._valid(due)
+        self._taken_ms = due.due_ms.item(0) if len(due.offsets) else None
         return due
 
     def put_back(self, due: Due) -> None:

@@ -7,7 +7,6 @@ from enum import IntEnum
 from typing import Protocol
 
 from chronosdb.wal import CorruptRecord
-from chronosdb.wire.errors import ChronosError
 
 
 class Acks(IntEnum):
@@ -21,19 +20,14 @@ class Acks(IntEnum):
     ALL = 2
 
 
-class Deposed(Exception):
-    """This node no longer leads the partition. Waiting requests fail with `error`."""
-
-    def __init__(self, error: ChronosError) -> None:
-        super().__init__(error.message)
-        self.error = error
-
-
 class Replication(Protocol):
     """The committer's interface to a partition's followers."""
 
-    def appended(self) -> None:
-        """Start sending newly appended records, which are not yet synced locally."""
+    def appended(self, *, by_all: bool) -> None:
+        """Start sending new records, which are not yet synced locally.
+
+        `by_all` says that a response waits for all in-sync replicas, not only for a quorum.
+        """
         ...
 
     def synced(self) -> None:
@@ -44,16 +38,14 @@ class Replication(Protocol):
         """Tell the followers that the oldest segments were deleted."""
         ...
 
-    async def committed(self, lsn: int) -> None:
-        """Wait until all records below `lsn` are committed.
-
-        Raises:
-            Deposed: leadership was lost, so the outcome is unknown.
-        """
+    @property
+    def high_watermark(self) -> int:
+        """The LSN below which all records are committed. Call `Committer.replicated` on a change."""
         ...
 
-    async def fully_replicated(self, lsn: int) -> None:
-        """Return when all in-sync replicas have everything below `lsn`. Raises Deposed."""
+    @property
+    def fully_replicated_lsn(self) -> int:
+        """The LSN below which all in-sync replicas have every record."""
         ...
 
     def report_corruption(self, error: CorruptRecord) -> None:
@@ -72,6 +64,11 @@ async def unless_corrupt(
     try:
         await work()
     except CorruptRecord as error:
-        if replication is None:
-            raise
-        replication.report_corruption(error)
+        step_down(replication, error)
+
+
+def step_down(replication: Replication | None, error: CorruptRecord) -> None:
+    """Give up leadership because of a corrupt record, or raise `error` on a standalone node."""
+    if replication is None:
+        raise error
+    replication.report_corruption(error)

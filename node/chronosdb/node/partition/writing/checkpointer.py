@@ -11,19 +11,24 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 import trio
 
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import CorruptRecord
 
 logger = logging.getLogger(__name__)
 
 _FULL_DISK_PAUSE_S: Final = 1.0
+#: How often a checkpoint that waits for its turn checks whether it has become urgent.
+_TURN_WAIT_S: Final = 5.0
+_PAUSE_FACTOR: Final = 4
+_PAUSE_MAX_S: Final = 0.05
 #: The limit of unsaved log, in units of `checkpoint_bytes`. A healthy partition stays within two.
 _LAG_CHECKPOINTS: Final = 16
 _LAG_MIN_BYTES: Final = 16 * 1024 * 1024
@@ -40,6 +45,7 @@ class Checkpointer:
         self,
         env: Environment,
         state: PartitionState,
+        in_turn: trio.Lock,
         *,
         nbytes: int,
         interval_ms: int,
@@ -49,6 +55,8 @@ class Checkpointer:
     ) -> None:
         self._env = env
         self._state = state
+        #: Shared by the node's partitions, and held for a checkpoint that is due by time alone.
+        self._in_turn = in_turn
         self._nbytes = nbytes
         self._lag_max_bytes = max(_LAG_CHECKPOINTS * nbytes, _LAG_MIN_BYTES)
         self._interval_ms = interval_ms
@@ -111,7 +119,21 @@ class Checkpointer:
                 self._warn_disk_full()
                 await trio.sleep(_FULL_DISK_PAUSE_S)
             elif self._is_due():
-                await self.save()
+                await self._save_in_turn()
+
+    async def _save_in_turn(self) -> None:
+        """Write a checkpoint. One that is due by time alone waits for other partitions' turns."""
+        while not (self._is_full() or self.is_lagging):
+            with trio.move_on_after(_TURN_WAIT_S) as waiting:
+                async with self._in_turn:
+                    waiting.deadline = inf
+                    began_s = trio.current_time()
+                    await self.save()
+                    # Leave most of the interpreter's time to the commits.
+                    took_s = trio.current_time() - began_s
+                    await trio.sleep(min(_PAUSE_FACTOR * took_s, _PAUSE_MAX_S))
+                    return
+        await self.save()
 
     async def save(self) -> None:
         """Write a checkpoint now. Once started, the write cannot be cancelled.

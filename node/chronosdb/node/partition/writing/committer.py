@@ -1,16 +1,19 @@
-"""The committer: the only task that writes a partition's log and changes its state.
+"""The committer: the only writer of a partition's log and state, on its leader.
 
-It uses group commit: turn the queued write requests (proposals) into records, add the events that
-came due, append everything, sync once, apply, and only then respond. Followers receive the records
-during the sync, and they are applied once a quorum has them. The first failed write or sync stops
-the committer (fail-stop, guarantee I15).
+In a turn of the commit loop it makes a *write group* of the queued proposals and the events that
+came due, and stages the group's records. Followers receive them during the journal's fsync. Once a
+quorum has them, the committer applies them, and only then responds. One group is under way at a
+time. The committer's own task does what must wait for the disk: reads, writes that bypass the
+journal, and deletions. The first failed write or sync stops the node (fail-stop, guarantee I15).
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
-from dataclasses import dataclass, field
+from collections import deque
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from functools import partial
+from operator import attrgetter
 from typing import Final
 
 import trio
@@ -20,33 +23,48 @@ from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due, joined
 from chronosdb.node.partition.stored.reader import Fired, Stored
-from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.partition.writing.acks import Acks, Deposed, Replication, unless_corrupt
+from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.partition.writing.coalescing import Published, coalesce, gather_singles
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.node.partition.writing.deferred_responses import DeferredResponses
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
-from chronosdb.node.partition.writing.inline import INLINE_BYTES
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
 from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Staging
 from chronosdb.node.runtime import errors
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
-from chronosdb.wal import CorruptRecord, DiskFull, Draft, Log, OutOfFiles, OutOfRange, Record
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.wal import (
+    SEAL_KIND,
+    CorruptRecord,
+    DiskFull,
+    Draft,
+    Log,
+    OutOfFiles,
+    OutOfRange,
+    Record,
+)
 from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
 
 #: Timers (16 bytes each) may fill a sixteenth of a write group, so bursts cannot starve publishes.
 _FIRE_SHARE: Final = 16 * 16
 #: A write group is closed after this many disk reads for its proposals, because timers wait for it.
 _READS_MAX: Final = 16
+#: Moving the dedup window reads the log. A proposal that finds a known id needs a window this
+#: recent; without such proposals, it moves after a thousandth of its length, or the maximum.
 _WINDOW_CHECK_MS: Final = 1000
+_WINDOW_CHECK_MAX_MS: Final = 60_000
 _FULL_DISK_PAUSE_S: Final = 0.1
+#: A proposal that nobody awaits waits at least this long for another to share its write group,
+#: and then for the next tick, which it shares with those of other partitions.
+_LINGER_MS: Final = 25
+_LINGER_TICK_MS: Final = 50
+_acks_of: Final = attrgetter("acks")
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,15 +109,14 @@ class _Group(Struct, frozen=True):
     nbytes: int
 
 
-@dataclass(slots=True)
-class _Decisions:
+class _Decisions(Struct):
     """The write requests of a group commit, split into accepted, refused and awaiting a read."""
 
     staging: Staging
-    accepted: list[Proposal] = field(default_factory=list)
-    drafts: list[Draft] = field(default_factory=list)
-    refused: list[tuple[Proposal, ChronosError]] = field(default_factory=list)
-    reads: list[tuple[Proposal, ReadNeeded]] = field(default_factory=list)
+    accepted: list[Proposal] = []
+    drafts: list[Draft] = []
+    refused: list[tuple[Proposal, ChronosError]] = []
+    reads: list[tuple[Proposal, ReadNeeded]] = []
 
     def add(self, proposal: Proposal) -> None:
         """Decide a request, unless the group already needs too many reads."""
@@ -141,6 +158,8 @@ class Committer:
         log: Log,
         state: PartitionState,
         *,
+        loop: CommitLoop,
+        lock: trio.Lock,
         events: Fetcher,
         options: CommitOptions,
         counters: Counters,
@@ -152,18 +171,22 @@ class Committer:
         self._name = name
         #: None on a standalone node.
         self._replication = replication
+        self._loop = loop
         self._log = log
+        #: Held for every change to the log.
+        self._lock = lock
         self._state = state
         self._events = events
         self._options = options
         self._counters = counters
         self._limits = limits
-        self._disk = DiskMonitor(name, log, counters.disk)
+        self._disk = DiskMonitor(f"partition {name}", counters.disk)
         #: Called when `end_position` has grown.
         self.on_fired: Callable[[], None] = lambda: None
         self._checkpointer = Checkpointer(
             env,
             state,
+            loop.checkpointing,
             nbytes=options.checkpoint_bytes,
             interval_ms=options.checkpoint_interval_ms,
             has_space=log.has_space,
@@ -174,19 +197,29 @@ class Committer:
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
         )
+        #: Whether a queued proposal is awaited.
+        self._is_urgent = False
+        #: The proposals of a group to decide again, alone, before any in the queue.
+        self._again: Sequence[Proposal] | None = None
+        #: The next job of the committer's task, and the signal for it.
+        self._job: Callable[[], Awaitable[None]] | None = None
         self._wake = Signal()
         self._stopping = False
         #: The error for all requests once this leader is deposed.
         self._refusal: ChronosError | None = None
-        self._deferred = None if replication is None else DeferredResponses(replication)
+        #: Committed publishes with acks=all, each with the LSN that all in-sync replicas need.
+        self._deferred: deque[tuple[int, Proposal]] = deque()
         self._paused = False
-        #: A write group is under way.
-        self._writing = False
-        self._was_inline = False
+        #: Whether no turn may begin a write group: one is under way, or `run` is not active.
+        self._is_busy = True
+        #: The group under way and its records, from when they are in the log.
+        self._written: tuple[_Group, Sequence[Record]] | None = None
+        #: Its unanswered proposals, from when the records are durable here.
+        self._waiting: Sequence[Proposal] | None = None
         #: `periodic` only: when the unsynced groups must be synced, on the monotonic clock.
         self._sync_due_ms: int | None = None
-        self._window_checked_ms = 0
-        #: A requested segment deletion: the new start LSN and the caller's future.
+        self._window_checked_ms = self._window_check_ms = 0
+        #: A requested deletion of segments: the new start LSN and the caller's future.
         self._drop: tuple[int, Future[ChronosError | None]] | None = None
         #: Positions below this are committed and may be delivered (I6, I11).
         self.end_position = log.next_position
@@ -200,8 +233,10 @@ class Committer:
         """Time of the newest record; log time never goes back, whatever the wall clock does."""
         return self._log.last_ts_ms
 
-    def submit(self, proposal: Proposal) -> None:
-        """Queue a write request. The outcome is reported later through the request's callbacks.
+    def submit(self, proposal: Proposal, *, awaited: bool = True) -> None:
+        """Queue a proposal. The outcome is reported later through its callbacks.
+
+        Unless it is `awaited`, the proposal may wait some tens of milliseconds for another.
 
         Raises:
             Overloaded: the queue is full, or the partition is stopping. Nothing was stored.
@@ -212,7 +247,17 @@ class Committer:
         if self._stopping:
             raise Overloaded("the node is shutting down; try again when it is back")
         self._queue.add(proposal)
-        self._wake.set()
+        if awaited:
+            self.hurry()
+        else:
+            self._loop.writers.after(_LINGER_MS, self._end_linger, _LINGER_TICK_MS)
+
+    def hurry(self) -> None:
+        """Commit the queued proposals without waiting for others."""
+        if not self._is_urgent:
+            self._is_urgent = True
+            if not self._is_busy:
+                self._loop.writers.soon(self._turn)
 
     async def drop_before(self, lsn: int) -> None:
         """Delete the log segments below `lsn`, between two group commits.
@@ -229,7 +274,7 @@ class Committer:
             assert self._drop is None
             future = Future[ChronosError | None]()
             self._drop = (lsn, future)
-            self._wake.set()
+            self._schedule()
             error = await future.get()
         if error is not None:
             raise error
@@ -255,17 +300,17 @@ class Committer:
     def stop(self) -> None:
         """Finish the queued writes, write a checkpoint, and make `run` return."""
         self._stopping = True
-        self._wake.set()
+        self._schedule()
 
     def pause(self, paused: bool) -> None:
         """Pause or resume writing. While paused, requests queue up and followers can catch up."""
         self._paused = paused
-        self._wake.set()
+        self._schedule()
 
     @property
     def is_writing(self) -> bool:
         """Whether a group commit is in progress; one may still be finishing after a pause."""
-        return self._writing
+        return self._is_busy
 
     def depose(self, error: ChronosError) -> None:
         """Stop the write loop after a loss of leadership, failing queued requests with `error`.
@@ -273,7 +318,13 @@ class Committer:
         The next leader decides whether uncommitted records survive.
         """
         self._refusal = error
-        self._wake.set()
+        self._schedule()
+        self.replicated()
+
+    def replicated(self) -> None:
+        """Respond to the proposals that followers have now stored."""
+        if self._waiting is not None or self._deferred:
+            self._loop.senders.soon(self._respond)
 
     async def run(self) -> None:
         """Commit until stopped, or deposed.
@@ -284,42 +335,85 @@ class Committer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(unless_corrupt, self._replication, self._checkpointer.run)
             nursery.start_soon(self._loader.run)
-            if self._deferred is not None:
-                nursery.start_soon(self._deferred.run)
-            with suppress(Deposed):
-                await unless_corrupt(self._replication, self._commit_until_stopped)
+            try:
+                await self._run_jobs()
+            finally:
+                self._is_busy = True
+                self._loop.writers.cancel(self._turn)
             # After a clean stop, only committed publishes with acks=all can still be waiting.
             self._refuse_all(self._refusal or Timeout("the node is shutting down; try again"))
             nursery.cancel_scope.cancel()
         if self._refusal is not None:
             return
-        await self._env.threads.run(self._log.sync)
+        async with self._lock:
+            await self._env.threads.run(self._log.sync)
         if self._log.has_space():
             await self._checkpointer.save()
 
-    async def _commit_until_stopped(self) -> None:
-        while not self._stopping or self._queue:
-            if self._paused:
-                await self._wake.wait()
-            elif not self._queue and self._drop is None:
-                await self._env.clock.wait(self._wake, self._next_deadline_ms())
-            elif self._was_inline:
-                await trio.lowlevel.checkpoint()  # An inline commit lets no other task run.
-            self._wake.raised = False
-            if self._refusal is not None:
-                raise Deposed(self._refusal)
-            if not self._paused:
-                self._writing = True
-                await self._drop_segments()
-                # This may hit corruption, so it runs while `_refuse_all` can reach every proposal.
-                self._slide_window(self._env.clock.now_ms())
-                position = self.end_position
-                await self._commit(self._admit(self._queue.take()))
-                self._writing = False
-                if self._was_inline and self.end_position > position:
-                    # Have the fired events delivered before the next write blocks the event loop.
-                    await trio.lowlevel.checkpoint()
-        await self._drop_segments()
+    async def _run_jobs(self) -> None:
+        self._end_group()
+        while self._is_busy or not self._is_over:
+            await self._wake.wait()
+            job, self._job = self._job, None
+            if job is not None:
+                try:
+                    await job()
+                except CorruptRecord as error:
+                    step_down(self._replication, error)
+                    self._end_group()
+
+    @property
+    def _is_over(self) -> bool:
+        has_work = bool(self._queue or self._again) or self._drop is not None
+        return self._refusal is not None or (self._stopping and not has_work)
+
+    def _in_task(self, job: Callable[[], Awaitable[None]]) -> None:
+        self._job = job
+        self._wake.set()
+
+    def _end_group(self) -> None:
+        self._is_busy = False
+        self._schedule()
+
+    def _end_linger(self) -> None:
+        if self._queue:
+            self.hurry()
+
+    def _schedule(self) -> None:
+        """Ask the commit loop for the next turn, or end the task if there will be none."""
+        if self._is_busy:
+            return
+        if (self._stopping or self._refusal is not None) and self._is_over:
+            self._wake.set()
+        elif self._paused:
+            return
+        elif self._is_urgent or self._stopping or self._again is not None or self._drop:
+            self._loop.writers.soon(self._turn)
+        elif (due_ms := self._next_deadline_ms()) is not None:
+            self._loop.writers.at(due_ms, self._turn)
+
+    def _turn(self) -> None:
+        """Begin the next write group."""
+        if self._is_busy or self._paused or self._refusal is not None:
+            return
+        if self._stopping and self._is_over:
+            return
+        self._is_busy = True
+        if self._drop is not None:
+            self._in_task(self._drop_segments)
+            return
+        try:
+            # This may hit corruption, so it runs while `_refuse_all` can reach every proposal.
+            now_ms = self._env.clock.now_ms()
+            if not 0 <= now_ms - self._window_checked_ms < self._window_check_ms:
+                self._slide_window(now_ms)
+            proposals = self._admit(self._queue.take()) if self._again is None else self._again
+            self._again = None
+            self._is_urgent = bool(self._queue)
+            self._commit(proposals, now_ms)
+        except CorruptRecord as error:
+            step_down(self._replication, error)
+            self._end_group()
 
     def _admit(self, proposals: Sequence[Proposal]) -> Sequence[Proposal]:
         """Return the write requests that may proceed, refusing publishes if checkpoints lag."""
@@ -342,8 +436,14 @@ class Committer:
 
     def _refuse_all(self, error: ChronosError) -> None:
         """Fail all queued requests, both writes and segment deletions, with `error`."""
-        deferred = [] if self._deferred is None else self._deferred.take_all()
-        for proposal in [*deferred, *self._queue.take_all()]:
+        unanswered = [
+            *(one for _, one in self._deferred),
+            *(self._again or ()),
+            *self._queue.take_all(),
+        ]
+        self._deferred.clear()
+        self._again = None
+        for proposal in unanswered:
             proposal.refused(_copy_error(error))
         if self._drop is not None:
             _, future = self._drop
@@ -362,99 +462,127 @@ class Committer:
         sync = self._env.clock.now_ms() + self._sync_due_ms - self._env.clock.monotonic_ms()
         return sync if timer is None else min(timer, sync)
 
-    async def _commit(self, proposals: Sequence[Proposal]) -> None:
-        while (decisions := self._decide(proposals)).reads:
-            proposals = await self._read_for(proposals, decisions.reads)
+    def _commit(self, proposals: Sequence[Proposal], now_ms: int) -> None:
+        decisions = self._decide(proposals, now_ms)
+        if decisions.reads:
+            self._in_task(partial(self._read_for, proposals, decisions.reads))
+            return
         group = self._group_of(decisions)
         self._loader.changed()
+        is_periodic, log = self._options.fsync == "periodic", self._log
+        if (
+            group.drafts
+            and not is_periodic
+            and group.drafts[0].kind != SEAL_KIND
+            and self._loop.accepts(log, self._lock, group.nbytes)
+        ):
+            committed_lsn = self._state.applied_lsn
+            written = self._loop.append(log, self._lock, group.drafts, committed_lsn, self._stored)
+            self._appended(group, written)
+            return
         # An exclusive proposal is the only one in its group: see `ProposalQueue.take`.
         exclusive = bool(proposals) and proposals[0].exclusive
-        sync = exclusive or self._must_sync(writes=bool(group.drafts))
-        sync |= decisions.staging.has_effects
-        waiting = group.proposals
+        sync = exclusive or decisions.staging.has_effects or self._must_sync(bool(group.drafts))
         if group.drafts or sync:
-            try:
-                written = await self._store(group, sync)
-            except DiskFull as error:
-                await self._save_space(group, error)
-                return
-            self._disk.count(group.nbytes)
-            if group.published:
-                self._disk.stored()
-            self._sync_due_ms = None if sync else (self._sync_due_ms or self._next_sync_ms())
-            if self._replication is not None:
-                waiting = await self._replicate(self._replication, waiting)
-            self._apply(group, written)
-        for proposal in waiting:
-            if self._deferred is not None and proposal.acks == Acks.ALL:
+            self._in_task(partial(self._write_directly, group, sync))
+        else:
+            self._answer(group.proposals)
+            self._end_group()
+
+    async def _write_directly(self, group: _Group, sync: bool) -> None:
+        """Write a group to the log itself. Followers get its records before the sync."""
+        monotonic_s, run = trio.lowlevel.current_clock().current_time, self._env.threads.run
+        sync_log = partial(self._disk.sync, self._log.sync, monotonic_s)
+        try:
+            async with self._lock:
+                if self._replication is None:
+                    self._appended(group, await run(self._write, group, sync_log if sync else None))
+                else:
+                    self._appended(group, await run(self._write, group, None))
+                    if sync:
+                        await run(sync_log)
+        except DiskFull as error:
+            await self._save_space(group, error)
+            self._end_group()
+            return
+        self._disk.count()
+        self._sync_due_ms = None if sync else (self._sync_due_ms or self._next_sync_ms())
+        self._loop.senders.run_after(self._stored)
+
+    def _appended(self, group: _Group, written: Sequence[Record]) -> None:
+        self._written = group, written
+        if self._replication is not None:
+            self._replication.appended(by_all=Acks.ALL in map(_acks_of, group.proposals))
+
+    def _stored(self) -> None:
+        """Go on with the group under way, which is now durable on this node."""
+        assert self._written is not None
+        group = self._written[0]
+        if group.nbytes:
+            self._counters.disk.group_bytes.add(group.nbytes)
+        if group.published:
+            self._disk.stored()
+        if self._replication is None:
+            self._waiting = group.proposals
+        else:
+            self._replication.synced()
+            self._waiting = waiting = []
+            for proposal in group.proposals:
+                if proposal.acks == Acks.LEADER:
+                    proposal.committed()
+                else:
+                    waiting.append(proposal)
+        self._respond()
+
+    def _respond(self) -> None:
+        """Apply and answer the group under way once a quorum has it, or leadership is lost."""
+        replication, waiting = self._replication, self._waiting
+        if waiting is not None:
+            assert self._written is not None
+            is_committed = replication is None or replication.high_watermark >= self._log.end_lsn
+            if is_committed or self._refusal is not None:
+                written, self._written, self._waiting = self._written, None, None
+                self._conclude(written if is_committed else None, waiting)
+        if self._deferred and replication is not None:
+            lsn = replication.fully_replicated_lsn
+            while self._deferred and self._deferred[0][0] <= lsn:
+                self._deferred.popleft()[1].committed()
+
+    def _conclude(
+        self, committed: tuple[_Group, Sequence[Record]] | None, waiting: Sequence[Proposal]
+    ) -> None:
+        try:
+            if committed is not None:
+                self._apply(*committed)
+        except CorruptRecord as error:
+            step_down(self._replication, error)
+            committed = None
+        if committed is None:
+            self._again = waiting  # Their outcome is unknown; `run` refuses them.
+        else:
+            self._answer(waiting)
+        self._end_group()
+
+    def _answer(self, proposals: Sequence[Proposal]) -> None:
+        for proposal in proposals:
+            if self._replication is not None and proposal.acks == Acks.ALL:
                 # Duplicates wait too: the original may not be on all in-sync replicas yet.
-                self._deferred.add(self._log.end_lsn, proposal)
+                self._deferred.append((self._log.end_lsn, proposal))
+                self.replicated()
             else:
                 proposal.committed()
 
-    async def _store(self, group: _Group, sync: bool) -> list[Record]:
-        """Append a batch of records to the local log, and send it to followers before syncing."""
-        monotonic_s = trio.lowlevel.current_clock().current_time
-        run = self._env.threads.run
-        if self._replication is None:
-            return await self._store_standalone(group, sync, monotonic_s)
-        written = await run(self._append, group)
-        self._replication.appended()
-        if sync:
-            await run(self._disk.sync, monotonic_s)
-        self._replication.synced()
-        return written
-
-    async def _store_standalone(
-        self, group: _Group, sync: bool, monotonic_s: Callable[[], float]
-    ) -> list[Record]:
-        """Append and sync: on the event loop if that is expected to be brief, else in a thread."""
-        threads, commits, began_s = self._env.threads, self._counters.disk.inline, monotonic_s()
-        self._was_inline = inline = (
-            commits.begin(self._name, began_s)
-            and group.nbytes <= min(INLINE_BYTES, self._log.reserved_bytes)
-            and self._options.fsync != "periodic"
-        )
-        try:
-            run = threads.run_inline if inline else threads.run
-            return await run(self._write, group, sync, monotonic_s)
-        finally:
-            now_s = monotonic_s()
-            commits.end(self._name, now_s, now_s - began_s if inline else self._disk.took_s)
-
-    async def _replicate(
-        self, replication: Replication, proposals: Sequence[Proposal]
-    ) -> Sequence[Proposal]:
-        """Wait until a quorum has the appended records; return the unanswered write requests.
-
-        Requests with acks=leader are answered first, without waiting.
-
-        Raises:
-            Deposed: leadership was lost, so the outcome is unknown.
-        """
-        for proposal in proposals:
-            if proposal.acks == Acks.LEADER:
-                proposal.committed()
-        rest = [proposal for proposal in proposals if proposal.acks != Acks.LEADER]
-        try:
-            await replication.committed(self._log.end_lsn)
-        except Deposed as deposed:
-            for proposal in rest:
-                proposal.refused(_copy_error(deposed.error))
-            raise
-        return rest
-
-    def _decide(self, proposals: Sequence[Proposal]) -> _Decisions:
+    def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> _Decisions:
         """Validate write requests and build their log records, using one clock reading for all.
 
         Nothing is written, so the call is safe to repeat. Its only side effect comes from retention
         requests, which stop consumer groups from starting in segments about to be deleted.
         """
-        state, now_ms = self._state, self._env.clock.now_ms()
-        next_offset = self._log.next_offset
-        staging = Staging(now_ms, state, state.epoch, self._events, next_offset, self._limits)
+        state, events, next_offset = self._state, self._events, self._log.next_offset
+        slide = self._slide_window
+        staging = Staging(now_ms, state, state.epoch, events, next_offset, self._limits, slide)
         decisions = _Decisions(staging)
-        for item in gather_singles(proposals):
+        for item in gather_singles(proposals) if proposals else ():
             if isinstance(item, list):
                 decisions.add_singles(item)
             else:
@@ -463,23 +591,22 @@ class Committer:
 
     async def _read_for(
         self, proposals: Sequence[Proposal], reads: Sequence[tuple[Proposal, ReadNeeded]]
-    ) -> list[Proposal]:
-        """Read from disk the events that write requests need; return the requests to try again."""
+    ) -> None:
+        """Read from disk the events that proposals need, and have them decided again."""
         waiting = list(proposals)
         if len(reads) == _READS_MAX:
             stop = waiting.index(reads[-1][0]) + 1
             self._queue.put_back(waiting[stop:])
             del waiting[stop:]
+            self._is_urgent = True
         for proposal, needed in reads:
             try:
                 await needed.read()
             except (CorruptRecord, OutOfFiles, OutOfRange) as error:
                 proposal.refused(errors.from_log_error(error))
                 waiting.remove(proposal)
-        if self._refusal is not None:
-            self._queue.put_back(waiting)
-            raise Deposed(self._refusal)
-        return waiting
+        self._again = waiting
+        self._end_group()
 
     def _group_of(self, decisions: _Decisions) -> _Group:
         """Assemble a group commit: fail refused requests, and add a FIRE record for due timers."""
@@ -488,15 +615,20 @@ class Committer:
         state, staging, drafts = self._state, decisions.staging, decisions.drafts
         now_ms = staging.now_ms
         expired = state.timers.expire(now_ms, self._options.group_bytes // _FIRE_SHARE)
-        fired = joined([staging.remaining(expired), *staging.due]).ordered()
-        if fired.size:
+        fired = staging.remaining(expired)
+        if staging.due:
+            fired = joined([fired, *staging.due])
+        if len(fired.offsets):
+            fired = fired.ordered()
             drafts.append(records.fire(fired, now_ms, staging.epoch))
         adds_data = bool(staging.published) or staging.has_effects
         merged, published = coalesce(drafts, staging.published)
-        nbytes = sum(draft.nbytes for draft in merged)
+        nbytes = 0
+        for draft in merged:
+            nbytes += draft.nbytes
         return _Group(decisions.accepted, merged, published, expired, fired, adds_data, nbytes)
 
-    def _must_sync(self, *, writes: bool) -> bool:
+    def _must_sync(self, writes: bool) -> bool:
         if self._options.fsync != "periodic":
             return writes
         return self._sync_due_ms is not None and self._sync_due_ms <= self._env.clock.monotonic_ms()
@@ -504,22 +636,19 @@ class Committer:
     def _next_sync_ms(self) -> int:
         return self._env.clock.monotonic_ms() + self._options.fsync_interval_ms
 
-    def _write(self, group: _Group, sync: bool, monotonic_s: Callable[[], float]) -> list[Record]:
-        """Append and sync. May run in a worker thread."""
-        written = self._append(group)
-        if sync:
-            self._disk.sync(monotonic_s)
-        return written
-
-    def _append(self, group: _Group) -> list[Record]:
-        """Reserve space and append a group commit to the log. May run in a worker thread."""
+    def _write(self, group: _Group, sync: Callable[[], None] | None) -> list[Record]:
+        """Reserve space, append a group to the log and call `sync`. Runs in a worker thread."""
         if group.nbytes > self._log.reserved_bytes:
             self._log.reserve(group.nbytes, emergency=not group.adds_data)
-        return self._log.append(group.drafts)
+        written = self._log.append(group.drafts)
+        if sync is not None:
+            sync()
+        return written
 
     async def _save_space(self, group: _Group, error: DiskFull) -> None:
         """Handle a full disk: refuse publishes, and write acks and firings into reserved space."""
         self._disk.full()
+        self._loop.free_space()
         self._state.index.on_change()  # The indexer may have space to give back.
         self._state.timers.put_back(group.expired)
         kept = [p for p in group.proposals if not p.sheddable]
@@ -528,7 +657,7 @@ class Committer:
                 proposal.refused(Overloaded(f"no disk space for more events: {error}"))
         if len(kept) < len(group.proposals):
             # Retry at once, before new publishes make the group too large again.
-            await self._commit(kept)
+            self._again = kept
         elif self._stopping:
             # Do not wait for space: the topic may be being deleted to free some.
             for proposal in kept:
@@ -538,8 +667,10 @@ class Committer:
         else:
             # Even the reserve is used up. Acks and firing wait for space; nothing is dropped.
             self._queue.put_back(kept)
+            self._is_urgent = True
             if self._sync_due_ms is not None:  # A periodic sync must not wait for space too.
-                await self._env.threads.run(self._log.sync)
+                async with self._lock:
+                    await self._env.threads.run(self._log.sync)
                 self._sync_due_ms = None
             await trio.sleep(_FULL_DISK_PAUSE_S)
 
@@ -553,7 +684,7 @@ class Committer:
                 value, ids = next(published)
                 if value.published_ms != record.ts_ms:
                     value = value._replace(published_ms=record.ts_ms)
-            elif record.kind == Kind.FIRE:
+            elif record.positions:
                 value = Fired(group.fired, record.position)
             if value is not None:
                 self._events.cached.remember(value, len(record.body))
@@ -562,7 +693,7 @@ class Committer:
         self._state.timers.place()
         self._checkpointer.changed()
         self.end_offset = self._log.next_offset
-        if group.fired.size:
+        if len(group.fired.offsets):
             self.end_position = self._log.next_position
             self.on_fired()
         for listener in self.listeners:
@@ -570,12 +701,12 @@ class Committer:
 
     async def _drop_segments(self) -> None:
         """Carry out a requested segment deletion while no write is in progress."""
-        if self._drop is None:
-            return
+        assert self._drop is not None
         lsn, future = self._drop
         error: ChronosError | None = None
         try:
-            await self._env.threads.run(self._log.drop_before, lsn)
+            async with self._lock:
+                await self._env.threads.run(self._log.drop_before, lsn)
         except DiskFull as full:
             error = errors.from_log_error(full)
         if self._replication is not None:
@@ -583,14 +714,18 @@ class Committer:
         self._state.index.on_change()
         self._drop = None
         future.set(error)
+        self._end_group()
 
-    def _slide_window(self, now_ms: int) -> None:
-        """Update the dedup window once a second, or at once if the clock stepped back."""
-        if not 0 <= now_ms - self._window_checked_ms < _WINDOW_CHECK_MS:
-            self._window_checked_ms = now_ms
-            self.observe_time()
-            log_ms = max(now_ms, self._log.last_ts_ms)
-            self._state.slide_window(log_ms, self._options.dedup_window_ms)
+    def _slide_window(self, now_ms: int) -> bool:
+        """Update the dedup window unless it is less than a second old; return whether it was."""
+        if 0 <= now_ms - self._window_checked_ms < _WINDOW_CHECK_MS:
+            return False
+        window_ms = self._options.dedup_window_ms
+        self._window_checked_ms = now_ms
+        self._window_check_ms = min(window_ms // 1000, _WINDOW_CHECK_MAX_MS)
+        self.observe_time()
+        self._state.slide_window(max(now_ms, self._log.last_ts_ms), window_ms)
+        return True
 
 
 def _copy_error(error: ChronosError) -> ChronosError:

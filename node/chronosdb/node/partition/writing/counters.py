@@ -14,10 +14,9 @@ import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
-from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.due import FEW, Int64s
 from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.node.partition.writing.histogram import Histogram
-from chronosdb.node.partition.writing.inline import InlineCommits
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.wal import Record
 from chronosdb.wire.errors import ChronosError
@@ -33,6 +32,7 @@ DURATION_S: Final = (
     *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1),
     *(0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
+_REASONS: Final = {int(reason): reason for reason in SettleReason}
 GROUP_BYTES: Final = tuple(4**n for n in range(4, 13))
 
 
@@ -44,7 +44,6 @@ class DiskCounters:
     group_bytes: Histogram = field(default_factory=lambda: Histogram(GROUP_BYTES))
     sync_s: Histogram = field(default_factory=lambda: Histogram(DURATION_S))
     checkpoint_s: Histogram = field(default_factory=lambda: Histogram(DURATION_S))
-    inline: InlineCommits = field(default_factory=InlineCommits)
 
 
 @dataclass(slots=True)
@@ -86,8 +85,8 @@ class Counters:
                 self.fired += record.positions
             case Kind.SETTLE:
                 settle = records.read_settle(record)
-                runs = np.frombuffer(settle.runs, np.int64)
-                self.settled[SettleReason(settle.reason)] += int((runs[1::2] - runs[::2]).sum())
+                runs = memoryview(settle.runs).cast("q")
+                self.settled[_REASONS[settle.reason]] += sum(runs[1::2]) - sum(runs[::2])
             case Kind.RETRY:
                 self.retried += len(records.read_retries(record).positions) // 8
             case Kind.CARRY:
@@ -110,6 +109,11 @@ class Counters:
     def sent(self, frame: Deliver, due_ms: Int64s) -> None:
         """Count the events of a sent frame, and record how late the first-time deliveries were."""
         self.delivered += len(due_ms)
+        if len(due_ms) <= FEW:
+            for attempt, one_ms in zip(frame.attempts.cast("H"), due_ms.tolist(), strict=True):
+                if attempt == 1:
+                    self.lateness_ms.add(frame.sent_ms - one_ms)
+            return
         first = np.frombuffer(frame.attempts, np.uint16) == 1
         self.lateness_ms.add_many(frame.sent_ms - (due_ms if first.all() else due_ms[first]))
 

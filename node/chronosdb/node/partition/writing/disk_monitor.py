@@ -1,70 +1,81 @@
-"""Log messages about a partition's disk being slow, full or usable again."""
+"""The speed and the state of the disk, as one writer sees them."""
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
+import trio
+
 from chronosdb.node.partition.writing.counters import DiskCounters
-from chronosdb.wal import Log
 
 logger = logging.getLogger(__name__)
 
 _SLOW_S: Final = 1.0
 #: The minimum time between two warnings about slow fsyncs.
 _WARN_INTERVAL_S: Final = 60.0
+#: The disk is fast while the moving average of its fsync times is below this.
+_FAST_S: Final = 0.001
+_WEIGHT: Final = 1 / 16
+#: After one fsync this slow, the disk does not count as fast for `_DISTRUST_S`.
+_STALL_S: Final = 0.1
+_DISTRUST_S: Final = 60.0
 
 
 class DiskMonitor:
     """Times fsyncs and logs changes in disk state. Not safe for concurrent use."""
 
-    def __init__(self, name: str, log: Log, counters: DiskCounters) -> None:
-        self._name = name
-        self._log = log
+    def __init__(self, writer: str, counters: DiskCounters) -> None:
+        self._writer = writer
         self._counters = counters
         #: How long the last fsync took, until that is counted.
-        self.took_s: float | None = None
+        self._took_s: float | None = None
+        #: Starts high, so that the disk has to prove fast in about a dozen fsyncs.
+        self._average_s = 2 * _FAST_S
+        self._stalled_s = -inf
         #: When a slow fsync was last logged.
-        self._warned_s: float | None = None
+        self._warned_s = -inf
         self._is_full = False
 
-    def sync(self, monotonic_s: Callable[[], float]) -> None:
-        """Sync the log, time it with `monotonic_s`, and warn if it was slow."""
+    def is_fast(self) -> bool:
+        """Tell whether an fsync is expected to take less time than two thread switches."""
+        return self._average_s < _FAST_S and trio.current_time() >= self._stalled_s + _DISTRUST_S
+
+    def sync(self, sync: Callable[[], None], monotonic_s: Callable[[], float]) -> None:
+        """Call `sync`, time it with `monotonic_s`, and warn if it was slow. Any thread."""
         began_s = monotonic_s()
-        self._log.sync()
+        sync()
         now_s = monotonic_s()
-        self.took_s = now_s - began_s
-        if now_s - began_s > _SLOW_S and not self._warned_recently(now_s):
+        self._took_s = took_s = now_s - began_s
+        self._average_s += (took_s - self._average_s) * _WEIGHT
+        if took_s > _STALL_S:
+            self._stalled_s = now_s
+        if took_s > _SLOW_S and now_s - self._warned_s >= _WARN_INTERVAL_S:
             self._warned_s = now_s
             logger.warning(
-                "partition %s: an fsync took %.1f s, delaying acks. Is the disk failing or shared?",
-                self._name,
-                now_s - began_s,
+                "%s: an fsync took %.1f s, delaying acks. Is the disk failing or shared?",
+                self._writer,
+                took_s,
             )
 
-    def count(self, nbytes: int) -> None:
-        """Record a write's size and fsync time in the shared counters. Event loop only."""
-        if nbytes:
-            self._counters.group_bytes.add(nbytes)
-        if self.took_s is not None:
-            self._counters.sync_s.add(self.took_s)
-            self.took_s = None
+    def count(self) -> None:
+        """Record the time of the last fsync in the shared counters. Event loop only."""
+        if self._took_s is not None:
+            self._counters.sync_s.add(self._took_s)
+            self._took_s = None
 
     def full(self) -> None:
         """Log once that the disk is full."""
         if not self._is_full:
             self._is_full = True
             logger.warning(
-                "partition %s: the disk is full; refusing publishes, but not consumer acks",
-                self._name,
+                "%s: the disk is full; refusing publishes, but not consumer acks", self._writer
             )
 
     def stored(self) -> None:
         """Log that the disk has space again, if it was last reported as full."""
         if self._is_full:
             self._is_full = False
-            logger.info("partition %s: there is disk space again", self._name)
-
-    def _warned_recently(self, now_s: float) -> bool:
-        return self._warned_s is not None and now_s - self._warned_s < _WARN_INTERVAL_S
+            logger.info("%s: there is disk space again", self._writer)

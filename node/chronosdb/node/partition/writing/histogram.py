@@ -4,14 +4,10 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Sequence
-from typing import Final
 
 import numpy as np
 
-from chronosdb.node.partition.stored.due import Int64s
-
-#: Up to here a loop in Python is faster than numpy's fixed cost per call.
-_FEW: Final = 8
+from chronosdb.node.partition.stored.due import FEW, Int64s
 
 
 class Histogram:
@@ -38,7 +34,7 @@ class Histogram:
 
     def add_many(self, values: Int64s) -> None:
         """Count all of `values`."""
-        if len(values) <= _FEW:
+        if len(values) <= FEW:
             for value in values.tolist():
                 self.add(value)
             return

@@ -10,8 +10,8 @@ import trio
 
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
-from chronosdb.node.runtime.clock import Signal
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
 
 
 class Loader:

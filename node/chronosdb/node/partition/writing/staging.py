@@ -9,14 +9,14 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
 import numpy as np
+from msgspec import Struct
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.due import FEW, NOTHING, Due
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.relay_records import Serial
 from chronosdb.node.partition.views.event_state import EventState, event_state
@@ -51,8 +51,7 @@ class Existing(NamedTuple):
         return cls(published.same_content(i, stored, row), same_due, stored.expires(row))
 
 
-@dataclass(slots=True)
-class Staging:
+class Staging(Struct):
     """The partition state plus the changes of the group commit that is being built."""
 
     now_ms: int
@@ -63,29 +62,31 @@ class Staging:
     #: The offset of the next event.
     next_offset: int
     limits: Limits
+    #: Brings the dedup window up to the given time, and returns whether that was necessary.
+    slide_window: Callable[[int], bool] = lambda _now_ms: False
     #: Published in this group, in offset order, each with its offsets by id.
-    published: list[tuple[Stored, Mapping[bytes, int]]] = field(default_factory=list)
+    published: list[tuple[Stored, Mapping[bytes, int]]] = []
     #: The ids of the first `_merged` batches. Built lazily: most groups have only one batch.
-    _known: dict[bytes, int] = field(default_factory=dict)
+    _known: dict[bytes, int] = {}
     _merged: int = 0
     #: Consumer groups that this write group creates or resets (True), or deletes (False).
-    groups: dict[str, bool] = field(default_factory=dict)
+    groups: dict[str, bool] = {}
     #: Published in this group and due already, in offset order: they fire with it.
-    due: list[Due] = field(default_factory=list)
+    due: list[Due] = []
     #: Cancelled or rescheduled in this group, though the wheel may say that they are due.
-    withdrawn: dict[int, EventState] = field(default_factory=dict)
+    withdrawn: dict[int, EventState] = {}
     #: New due times of the events rescheduled in this group.
-    moved: dict[int, int] = field(default_factory=dict)
+    moved: dict[int, int] = {}
     #: This group's change to the number of pending events, not counting timers that fire.
     waiting: int = 0
     #: The positions that this group's transactions acknowledge, by consumer group.
-    acknowledged: dict[str, RunSet] = field(default_factory=dict)
+    acknowledged: dict[str, RunSet] = {}
     #: The last relayed entry that this group applies, by source.
-    received: dict[bytes, Serial] = field(default_factory=dict)
+    received: dict[bytes, Serial] = {}
     #: Whether this group holds a transaction's effects. Other partitions rely on those, so they are
     #: synced in every fsync mode.
     has_effects: bool = False
-    _receipts: dict[bytes, int] = field(default_factory=dict)
+    _receipts: dict[bytes, int] = {}
 
     @property
     def pending(self) -> int:
@@ -105,6 +106,10 @@ class Staging:
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
         """Look up ids in the dedup index and in this group commit. Return None if all are new."""
         known = self.state.dedup.find(ids)
+        if known is not None and self.slide_window(self.now_ms):
+            known = self.state.dedup.find(ids)
+        if not self.published:
+            return known
         for _, offsets in self.published[self._merged :]:
             self._known.update(offsets)
         self._merged = len(self.published)
@@ -180,18 +185,21 @@ class Staging:
             InvalidArgument, Overloaded: `limited` is set, and the batch exceeds the topic's limits.
         """
         assert stored.start == self.next_offset
-        due_ms = np.frombuffer(stored.batch.due, np.int64)
-        past = (due_ms <= self.now_ms).nonzero()[0]
-        waiting = stored.batch.count - len(past)
+        batch, due = stored.batch, NOTHING
+        if batch.count > FEW or min(batch.due) <= self.now_ms:
+            due_ms = np.frombuffer(batch.due, np.int64)
+            past = (due_ms <= self.now_ms).nonzero()[0]
+            due = Due(due_ms[past], past + stored.start)
+        waiting = batch.count - len(due.offsets)
         if waiting and self.limits.max_delay_ms and limited:
-            self.limits.check_due(int(due_ms.max()), self.now_ms)
+            self.limits.check_due(int(np.frombuffer(batch.due, np.int64).max()), self.now_ms)
         if waiting and self.limits.max_pending and limited:
             self.limits.check_pending(self.pending, waiting)
         self.waiting += waiting
         self.published.append((stored, ids))
-        self.next_offset = stored.stop
-        if len(past):
-            self.due.append(Due(due_ms[past], past + stored.start))
+        self.next_offset += batch.count
+        if waiting < batch.count:
+            self.due.append(due)
 
 
 class Proposal(Protocol):

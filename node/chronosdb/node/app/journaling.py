@@ -1,0 +1,26 @@
+"""The wiring of a node's journal to its commit loop."""
+
+from __future__ import annotations
+
+from chronosdb.node.broker.opener import PartitionOpener
+from chronosdb.node.integrity.journal import JournalKeeper, OnLoss
+from chronosdb.node.metadata.upgrade import Finalizer
+from chronosdb.raft import FeatureLevel
+
+
+def start_journal(
+    keeper: JournalKeeper,
+    opener: PartitionOpener,
+    finalizer: Finalizer,
+    on_loss: OnLoss,
+    *,
+    standalone: bool,
+) -> None:
+    """Replay the last run's journal, and give the commit loop a new one. Does blocking I/O."""
+    keeper.replay(on_loss)
+    opener.loop.use(
+        keeper.create(opener.defaults.log),
+        # A version that knows no journal must already refuse the data directory.
+        lambda: finalizer.pinned_level >= FeatureLevel.V2,
+        may_block=standalone,
+    )

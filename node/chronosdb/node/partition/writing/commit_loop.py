@@ -1,0 +1,241 @@
+"""The commit loop: the one task that commits for all of a node's partitions, as leader or follower.
+
+In each turn, the partitions that have work decide their next records and stage them. The journal
+then makes all of those durable with one write and one fsync. Requests that arrive meanwhile form
+the next turn, so the cost of a commit is shared more widely as the load grows.
+
+Records that the journal does not accept go straight to their log, in their partition's own task.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final, TypeVar, final
+
+import trio
+
+from chronosdb.node.partition.writing.counters import DiskCounters
+from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.runtime.agenda import Agenda, Work
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.wal import DiskFull, Draft, Journal, Log, Point, Record
+from chronosdb.wal.journal import JOURNAL_BYTES_MAX
+
+T = TypeVar("T")
+
+#: The logs are synced and the journal is trimmed at this size, or this long after its first entry.
+_TRIM_BYTES: Final = 16 * 1024 * 1024
+_TRIM_S: Final = 30.0
+_FULL_DISK_PAUSE_S: Final = 1.0
+
+
+@final
+class CommitLoop:
+    """Runs the turns of a node's partitions, and owns its journal."""
+
+    def __init__(self, env: Environment, counters: DiskCounters) -> None:
+        self._threads = env.threads
+        #: Work that may stage records. It runs when the previous turn's records are durable.
+        self.writers = Agenda(env.clock)
+        #: Work that never waits for the disk, such as deliveries and requests to followers.
+        self.senders = Agenda(env.clock)
+        #: Held for a checkpoint that nothing waits for, so that many never compete with the turns.
+        self.checkpointing = trio.Lock()
+        self._disk = DiskMonitor("the journal", counters)
+        self._journal: Journal | None = None
+        self._is_allowed: Callable[[], bool] = lambda: False
+        self._may_block = False
+        #: Whether the journal takes entries in this turn.
+        self._is_open = False
+        #: Whether a write was turned away, which makes it worth preparing the journal.
+        self._is_wanted = False
+        self._reserve_after_s = -inf
+        #: This turn's logs: the lock that is held for each, and the callback for its fsync.
+        self._staged: list[tuple[trio.Lock, Work]] = []
+        #: The logs with entries in the journal's last segment.
+        self._unflushed: dict[Log, trio.Lock] = {}
+        self._has_entries = Signal()
+        self._must_trim = Signal()
+        #: Whether the journal is to be deleted, and so must take no entries.
+        self._is_cramped = False
+        self._trimming = trio.Lock()
+        #: Blocking work on the journal, for the end of the next turn.
+        self._errand: Callable[[], Awaitable[None]] | None = None
+
+    def use(self, journal: Journal, is_allowed: Callable[[], bool], *, may_block: bool) -> None:
+        """Commit through `journal` whenever `is_allowed` returns True.
+
+        With `may_block`, the event loop itself syncs the journal while the disk is fast. That saves
+        two thread switches, but no measurement predicts a disk's first stall, so a node that has to
+        keep renewing its lease must not allow it.
+        """
+        self._journal, self._is_allowed, self._may_block = journal, is_allowed, may_block
+
+    def accepts(self, log: Log, lock: trio.Lock, nbytes: int) -> bool:
+        """Tell whether the journal takes `nbytes` for a log now. Only `writers` may stage."""
+        self._is_wanted = True
+        if not self._is_open or self._is_cramped or lock.locked():
+            return False
+        assert self._journal is not None
+        return self._journal.accepts(log, nbytes)
+
+    def append(
+        self, log: Log, lock: trio.Lock, drafts: Sequence[Draft], committed_lsn: int, stored: Work
+    ) -> list[Record]:
+        """Stage records that `accepts` allowed. Hold `lock` until they are durable; call `stored`."""
+        assert self._journal is not None
+        records = self._journal.append(log, drafts, committed_lsn)
+        self._hold(log, lock, stored)
+        return records
+
+    def copy(
+        self, log: Log, lock: trio.Lock, raw: bytes, committed_lsn: int, stored: Work
+    ) -> list[Record] | None:
+        """Stage a leader's records as `append` does; see `Log.stage_copy`."""
+        assert self._journal is not None
+        records = self._journal.copy(log, raw, committed_lsn)
+        if records is not None:
+            self._hold(log, lock, stored)
+        return records
+
+    def void(self, directory: str) -> None:
+        """Keep a replay from bringing back a log's discarded records; see `Journal.void`."""
+        if self._journal is not None:
+            self._journal.void(directory)
+
+    def free_space(self) -> None:
+        """Delete the journal soon, because the disk is nearly full."""
+        if self._journal is not None and self._journal.nbytes:
+            self._is_cramped = True
+            self._has_entries.set()
+            self._must_trim.set()
+
+    async def run(self) -> None:
+        """Run turns until cancelled.
+
+        Raises:
+            LogFailed: the disk failed. The journal still holds what the logs may lack.
+        """
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.senders.run)
+            nursery.start_soon(self._keep_trimmed)
+            while True:
+                await self.writers.wait()
+                # Followers get the records before this node's own fsync begins.
+                self.senders.run_after(self.writers.run_turn)
+                if self._staged:
+                    inline = self._may_block and self._disk.is_fast()
+                    run = self._threads.run_inline if inline else self._threads.run
+                    await run(self._write, trio.lowlevel.current_clock().current_time)
+                    self.senders.run_after(self._finish)
+                if self._errand is not None:
+                    errand, self._errand = self._errand, None
+                    await errand()
+                if self._is_wanted:
+                    await self._prepare()
+
+    async def close(self) -> None:
+        """Stop using the journal, sync its logs and delete it."""
+        self._is_allowed, self._is_open = lambda: False, False
+        async with self._trimming:
+            await self._clear()
+
+    def _hold(self, log: Log, lock: trio.Lock, stored: Work) -> None:
+        lock.acquire_nowait()
+        self._staged.append((lock, stored))
+        if not self._unflushed:
+            self._has_entries.set()
+        self._unflushed[log] = lock
+
+    def _write(self, monotonic_s: Callable[[], float]) -> None:
+        assert self._journal is not None
+        self._disk.sync(self._journal.commit, monotonic_s)
+
+    def _finish(self) -> None:
+        self._disk.count()
+        staged, self._staged = self._staged, []
+        for lock, stored in staged:
+            lock.release()
+            stored()
+
+    async def _prepare(self) -> None:
+        """Decide whether the journal takes the next turn's records, and allocate space for them."""
+        journal, self._is_wanted = self._journal, False
+        if journal is None or self._is_cramped or not (self._is_open or self._is_allowed()):
+            return
+        nbytes = journal.nbytes
+        if nbytes >= _TRIM_BYTES and not self._trimming.locked():
+            self._must_trim.set()
+        self._is_open = nbytes < JOURNAL_BYTES_MAX
+        if self._is_open and journal.is_low and trio.current_time() >= self._reserve_after_s:
+            try:
+                await self._threads.run(journal.reserve)
+            except DiskFull:
+                self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
+                self.free_space()
+
+    async def _keep_trimmed(self) -> None:
+        while True:
+            if not self._unflushed:
+                await self._has_entries.wait()
+            with trio.move_on_after(_TRIM_S):
+                await self._must_trim.wait()
+            async with self._trimming:
+                if self._is_cramped or (self._unflushed and not await self._trim()):
+                    await self._clear()
+
+    async def _clear(self) -> None:
+        """Sync the logs and delete the whole journal. Writes go to their logs meanwhile."""
+        if (journal := self._journal) is not None:
+            self._is_cramped = True
+            await self._flush(await self._between_turns(self._take_unflushed))
+            await self._between_turns(partial(self._threads.run, journal.clear))
+            self._is_cramped = False
+            self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
+
+    async def _trim(self) -> bool:
+        """Sync the logs and delete their entries. Return False if the disk is too full for it."""
+        journal = self._journal
+        assert journal is not None
+
+        async def seal() -> tuple[Point, dict[Log, trio.Lock]] | None:
+            with suppress(DiskFull):
+                return await self._threads.run(journal.seal), await self._take_unflushed()
+            return None
+
+        async def drop() -> None:
+            with suppress(DiskFull):  # The next trim deletes these segments too.
+                await self._threads.run(journal.drop_before, start)
+
+        if (sealed := await self._between_turns(seal)) is None:
+            return False
+        start, logs = sealed
+        await self._flush(logs)
+        await self._between_turns(drop)
+        return True
+
+    async def _take_unflushed(self) -> dict[Log, trio.Lock]:
+        logs, self._unflushed = self._unflushed, {}
+        return logs
+
+    async def _flush(self, logs: dict[Log, trio.Lock]) -> None:
+        """Sync logs one at a time, so that only one partition at a time waits for its fsync."""
+        for log, lock in logs.items():
+            async with lock:
+                await self._threads.run(log.flush)
+
+    async def _between_turns(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run `work` in the loop's task, while nothing is staged. The caller holds `_trimming`."""
+        result = Future[T]()
+
+        async def errand() -> None:
+            result.set(await work())
+
+        self._errand = errand
+        self.writers.soon(lambda: None)
+        return await result.get()

@@ -1,0 +1,204 @@
+"""The commit journal: one write and one fsync that make new records of many logs durable.
+
+The journal is itself a log. Each of its records holds the entries of one commit, and each entry is
+a copy of some records with their place in a segment file. The logs get the same bytes later, in
+large writes, and the journal's older segments are then deleted. See FORMAT.md.
+"""
+
+from __future__ import annotations
+
+import struct
+from contextlib import suppress
+from typing import TYPE_CHECKING, Final, final
+
+from chronosdb.wal import layout
+from chronosdb.wal.disk import full_disk_is_clean
+from chronosdb.wal.fail_stop import FailStop
+from chronosdb.wal.log import Log
+from chronosdb.wal.options import KIB, MIB, LogOptions
+from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND, Draft, Point
+
+if TYPE_CHECKING:
+    from collections.abc import Callable, Sequence
+
+    from chronosdb.wal.disk import Disk
+    from chronosdb.wal.record import Record
+
+JOURNAL_ID: Final = b"chronos.journal."
+ENTRIES_KIND: Final = 1
+#: The segment's base LSN, the records' LSN, the committed LSN, their size, the name's length.
+ENTRY: Final = struct.Struct("<QQQIB")
+#: Larger groups go straight to their log: writing them twice costs more than their own fsync.
+ENTRY_BYTES_MAX: Final = 64 * KIB
+#: A larger journal must accept nothing. This bounds the staged records in memory, and a replay.
+JOURNAL_BYTES_MAX: Final = 64 * MIB
+#: The bounds of the space that is allocated ahead, which limits the size of one commit.
+_AHEAD_MIN: Final = 32 * KIB
+_AHEAD_MAX: Final = 4 * MIB
+#: The most that an entry and its journal record add to the records.
+_OVERHEAD: Final = HEADER_BYTES + ENTRY.size + 255
+
+
+@final
+class Journal:
+    """The journal's writer.
+
+    One thread at a time may use it, except for `void`. Nothing may be staged during `commit`,
+    `reserve`, `seal`, `drop_before` and `clear`.
+    """
+
+    def __init__(
+        self,
+        disk: Disk,
+        directory: str,
+        options: LogOptions,
+        start_lsn: int,
+        *,
+        on_synced: Callable[[int], None],
+        remove: Callable[[int], None],
+    ) -> None:
+        """Prepare a new journal, whose directory the first `reserve` creates.
+
+        `options` are those of the logs; the journal stops growing well before they do, so that it
+        has given its space back by the time that they need it. `on_synced` is called after each
+        fsync, and `remove` must delete the directory. Both get the journal's end LSN.
+        """
+        self._disk = disk
+        self._directory = directory
+        self._options = LogOptions(
+            disk_reserve_bytes=options.disk_reserve_bytes + JOURNAL_BYTES_MAX,
+            disk_floor_bytes=options.disk_floor_bytes,
+            index_interval_bytes=MIB,
+            allocate_min_bytes=_AHEAD_MIN,
+            allocate_max_bytes=_AHEAD_MAX,
+        )
+        self._start_lsn = start_lsn
+        self._log: Log | None = None
+        self._on_synced = on_synced
+        self._remove = remove
+        self._buffers: list[bytes] = []
+        self._ends: list[tuple[Log, int]] = []
+        # Invariant: allocated bytes that no staged entry needs, so no commit finds the disk full.
+        self._room = 0
+        self._ahead = _AHEAD_MIN
+        self._next_entry = 0
+        # The number after the last entry of each log that has entries, by the log's directory.
+        self._entry_ends: dict[str, int] = {}
+
+    @property
+    def nbytes(self) -> int:
+        """The size of the journal's records."""
+        return 0 if self._log is None else self._log.end_lsn - self._log.start_lsn
+
+    @property
+    def is_low(self) -> bool:
+        """Whether `reserve` should allocate more space."""
+        return self._room < self._ahead // 2
+
+    def accepts(self, log: Log, nbytes: int) -> bool:
+        """Return whether `nbytes` of records can be staged for `log`."""
+        if nbytes > ENTRY_BYTES_MAX or not log.can_stage(nbytes):
+            return False
+        if nbytes + _OVERHEAD <= self._room:
+            return True
+        if self._ends or nbytes > self._ahead // 4:
+            self._ahead = min(2 * self._ahead, _AHEAD_MAX)
+        return False
+
+    def append(self, log: Log, drafts: Sequence[Draft], committed_lsn: int) -> list[Record]:
+        """Stage new records that `accepts` allowed. They are durable after the next commit.
+
+        `committed_lsn` is stored with them, and a replay reports the highest of each log.
+        """
+        records, raw = log.stage(drafts)
+        self._add(log, records[0].lsn, raw, committed_lsn)
+        return records
+
+    def copy(self, log: Log, raw: bytes, committed_lsn: int) -> list[Record] | None:
+        """Stage encoded records as `append` does; see `Log.stage_copy`."""
+        records = log.stage_copy(raw)
+        if records is not None:
+            self._add(log, records[0].lsn, raw, committed_lsn)
+        return records
+
+    def commit(self) -> None:
+        """Write and sync the staged entries. Does blocking I/O, and may raise LogFailed."""
+        assert self._log is not None
+        self._log.append([Draft(ENTRIES_KIND, 0, self._buffers, len(self._ends))])
+        self._log.sync()
+        for log, end_lsn in self._ends:
+            log.confirm(end_lsn)
+        self._buffers, self._ends = [], []
+
+    def reserve(self) -> None:
+        """Allocate space for the next commits. Does blocking I/O.
+
+        Raises:
+            DiskFull: the journal remains usable, with the space that it had.
+            LogFailed: the disk failed.
+        """
+        if self._log is None:
+            with FailStop(self._directory).watch(), full_disk_is_clean("create the journal"):
+                log = Log.open(self._disk, self._directory, self._options, log_id=JOURNAL_ID)
+            if log.end_lsn < self._start_lsn:
+                log.reset(Point(self._start_lsn, self._next_entry, 0, 0))
+            log.on_synced = self._on_synced
+            self._log = log
+        try:
+            self._log.reserve(self._ahead)
+        finally:
+            self._room = self._log.reserved_bytes
+
+    def seal(self) -> Point:
+        """Begin a new segment, and return where it starts. Raises as `reserve`."""
+        assert self._log is not None
+        try:
+            [record] = self._log.append([Draft(SEAL_KIND, 0, [])])
+            self._log.sync()
+        finally:
+            self._room = self._log.reserved_bytes
+        return Point(record.lsn, record.offset, 0, 0)
+
+    def drop_before(self, start: Point) -> None:
+        """Delete the segments before `start`, whose logs were all synced. Raises as `reserve`."""
+        assert self._log is not None
+        self._log.drop_before(start.lsn)
+        with FailStop(self._directory).watch():
+            for name in self._disk.listdir(self._directory):
+                if (mark := layout.void_mark(name)) is not None and mark[0] <= start.offset:
+                    self._disk.unlink(layout.join(self._directory, name))
+        for directory in [d for d, end in self._entry_ends.items() if end <= start.offset]:
+            del self._entry_ends[directory]
+
+    def clear(self) -> None:
+        """Delete the journal, whose logs were all synced. Does blocking I/O, but needs no space."""
+        if self._log is not None:
+            self._start_lsn = self._log.end_lsn
+            self._log.flush()
+            with FailStop(self._directory).watch():
+                self._remove(self._start_lsn)
+        self._log, self._room, self._ahead = None, 0, _AHEAD_MIN
+        self._entry_ends.clear()
+
+    def void(self, directory: str) -> None:
+        """Keep a replay from writing the present entries of a log. Does blocking I/O.
+
+        Any thread that has the log to itself may call this, once the log needs none of them.
+
+        Raises:
+            DiskFull: nothing changed.
+        """
+        if (end := self._entry_ends.get(directory)) is not None:
+            path = layout.void_mark_path(self._directory, end, layout.base_name(directory))
+            with suppress(FileNotFoundError):  # `clear` has just made all entries obsolete.
+                with full_disk_is_clean("create a mark in the journal"):
+                    self._disk.open(path, create=True).close()
+                self._disk.fsync_dir(self._directory)
+
+    def _add(self, log: Log, lsn: int, raw: bytes, committed_lsn: int) -> None:
+        name = layout.base_name(log.directory).encode()
+        head = ENTRY.pack(log.last_base_lsn, lsn, committed_lsn, len(raw), len(name))
+        self._room -= len(head) + len(name) + len(raw) + (0 if self._ends else HEADER_BYTES)
+        self._buffers += (head, name, raw)
+        self._ends.append((log, lsn + len(raw)))
+        self._entry_ends[log.directory] = self._next_entry = self._next_entry + 1

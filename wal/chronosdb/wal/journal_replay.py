@@ -1,0 +1,269 @@
+"""Reading the commit journal after a crash, and writing its entries to their logs."""
+
+from __future__ import annotations
+
+import errno
+from contextlib import closing
+from dataclasses import dataclass, field
+from posixpath import abspath
+from typing import TYPE_CHECKING, Any, NamedTuple, cast, final
+
+from chronosdb.wal import layout
+from chronosdb.wal.errors import CorruptRecord, LogCorrupt, LogMissing, WrongLog
+from chronosdb.wal.fail_stop import FailStop
+from chronosdb.wal.inventory import take_inventory
+from chronosdb.wal.journal import ENTRIES_KIND, ENTRY, JOURNAL_ID
+from chronosdb.wal.layout import DataDir
+from chronosdb.wal.log import Log
+from chronosdb.wal.options import LogOptions
+from chronosdb.wal.sectors import SectorReader
+from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
+from chronosdb.wal.segment_reader import Gap, SegmentReader
+
+if TYPE_CHECKING:
+    from collections.abc import Iterator
+
+    from chronosdb.wal.disk import Disk, File
+    from chronosdb.wal.record import Record
+
+_OPTIONS = LogOptions()
+_OBSOLETE_SUFFIX = ".obsolete"
+
+
+class Write(NamedTuple):
+    """Consecutive records of one segment."""
+
+    base_lsn: int
+    lsn: int
+    data: bytearray
+
+
+@dataclass(slots=True)
+class JournalContent:
+    """What a journal holds for each log, by the name of the log's directory."""
+
+    writes: dict[str, list[Write]] = field(default_factory=dict)
+    committed_lsns: dict[str, int] = field(default_factory=dict)
+    #: The end of the journal's last valid record.
+    end_lsn: int = 0
+    #: Why entries may be missing; empty if the journal is whole.
+    damage: str = ""
+
+    def add(self, record: Record, voids: dict[str, int]) -> None:
+        """Add the entries of a journal record, except those numbered below their log's void mark."""
+        body, at = record.body, 0
+        for number in range(record.offset, record.offset + record.offsets):
+            base_lsn, lsn, committed_lsn, nbytes, name_bytes = ENTRY.unpack_from(body, at)
+            start = at + ENTRY.size + name_bytes
+            name, at = str(body[start - name_bytes : start], "utf-8"), start + nbytes
+            if number < voids.get(name, 0):
+                continue
+            writes = self.writes.setdefault(name, [])
+            last = writes[-1] if writes else None
+            if last is not None and (last.base_lsn, last.lsn + len(last.data)) == (base_lsn, lsn):
+                last.data.extend(body[start:at])
+            else:
+                writes.append(Write(base_lsn, lsn, bytearray(body[start:at])))
+            self.committed_lsns[name] = committed_lsn
+
+
+def read_journal(
+    disk: Disk, directory: str, start_lsn: int = 0, synced_lsn: int = 0, *, sync: bool = False
+) -> JournalContent:
+    """Read the valid entries from `start_lsn` on, also those of a damaged journal.
+
+    The caller knows that the journal was durable up to `synced_lsn`. With `sync`, the journal is
+    first made durable, as it must be before a replay.
+    """
+    content = JournalContent(end_lsn=start_lsn)
+    names = disk.listdir(directory) if disk.exists(directory) else []
+    voids = {name: entry for entry, name in filter(None, map(layout.void_mark, names))}
+    try:
+        for record in _records(disk, directory, sync=sync and bool(names)):
+            _take(content, record, start_lsn, voids)
+    except LogMissing:
+        pass
+    except (LogCorrupt, CorruptRecord, WrongLog) as error:
+        why = error.recovery.corruption[0] if isinstance(error, LogCorrupt) else str(error)
+        content = JournalContent(end_lsn=start_lsn, damage=why)
+        for record in _salvaged(disk, directory):
+            _take(content, record, start_lsn, voids)
+    if content.end_lsn < synced_lsn and not content.damage:
+        content.damage = f"it ends at lsn {content.end_lsn}, but was synced up to {synced_lsn}"
+    return content
+
+
+def _take(content: JournalContent, record: Record, start_lsn: int, voids: dict[str, int]) -> None:
+    if record.lsn >= start_lsn:
+        content.end_lsn = record.next_lsn
+        if record.kind == ENTRIES_KIND:
+            content.add(record, voids)
+
+
+def _records(disk: Disk, directory: str, *, sync: bool) -> Iterator[Record]:
+    if sync and not take_inventory(disk, directory).bases:
+        sync = False  # Opening for writing would create a log.
+    log = Log.open(disk, directory, _OPTIONS, log_id=JOURNAL_ID, writable=sync)
+    with closing(log):
+        if log.recovery.corruption:
+            raise LogCorrupt(log.recovery)
+        yield from log.scan()
+
+
+def _salvaged(disk: Disk, directory: str) -> Iterator[Record]:
+    for base_lsn in take_inventory(disk, directory).bases:
+        path = layout.segment_path(directory, base_lsn)
+        with closing(disk.open(path, create=False, writable=False)) as file:
+            reader = SegmentReader(SectorReader(file, base_lsn).pread, base_lsn)
+            stop = base_lsn + file.size() - SEGMENT_HEADER_BYTES
+            items = reader.walk(base_lsn, stop, _OPTIONS.scan_bytes)
+            yield from (item for item in items if not isinstance(item, Gap))
+
+
+def replay(disk: Disk, data_dir: DataDir, content: JournalContent) -> list[str]:
+    """Write a journal's entries to their logs, and sync those. Safe to repeat.
+
+    Returns the logs that lost records because a bad sector could not be written. Entries of missing
+    segments are skipped: they were deleted, or opening the log reports the loss.
+
+    Raises:
+        LogFailed: another write, or an fsync, failed.
+    """
+    lost = []
+    for name, writes in content.writes.items():
+        directory = data_dir.partition(name)
+        with FailStop(directory).watch():
+            if not _replay_log(disk, directory, writes, careful=bool(content.damage)):
+                lost.append(name)
+    return lost
+
+
+def _replay_log(disk: Disk, directory: str, writes: list[Write], *, careful: bool) -> bool:
+    for base_lsn in dict.fromkeys(write.base_lsn for write in writes):
+        path = layout.segment_path(directory, base_lsn)
+        if disk.exists(path):
+            with closing(disk.open(path, create=False)) as file:
+                own = (write for write in writes if write.base_lsn == base_lsn)
+                is_whole = all(_write(file, write, careful=careful) for write in own)
+                file.fdatasync()
+            if not is_whole:
+                return False
+    return True
+
+
+def _write(file: File, write: Write, *, careful: bool) -> bool:
+    pos = file_position(write.base_lsn, write.lsn)
+    try:
+        if careful and not _fits(file, write, pos):
+            return False
+        file.pwrite([bytes(write.data)], pos)
+    except OSError as error:
+        if error.errno != errno.EIO:
+            raise
+        return False
+    return True
+
+
+def _fits(file: File, write: Write, pos: int) -> bool:
+    """Tell whether entries of a damaged journal follow valid records and replace only zeros.
+
+    Earlier entries may be missing, and the journal may be an outdated copy.
+    """
+    old = int.from_bytes(file.pread(len(write.data), pos), "little")
+    if old & ~int.from_bytes(write.data, "little"):
+        return False
+    try:
+        for _ in SegmentReader(file.pread, write.base_lsn).scan(
+            write.base_lsn, write.lsn, _OPTIONS.scan_bytes
+        ):
+            pass
+    except CorruptRecord:
+        return False
+    return True
+
+
+def remove_journal(disk: Disk, directory: str) -> None:
+    """Delete a journal atomically, or finish deleting one. Needs no disk space."""
+    obsolete = directory + _OBSOLETE_SUFFIX
+    _remove_directory(disk, obsolete)
+    if disk.exists(directory):
+        disk.rename(directory, obsolete)
+        disk.fsync_dir(layout.parent(directory))
+        _remove_directory(disk, obsolete)
+
+
+def _remove_directory(disk: Disk, directory: str) -> None:
+    if disk.exists(directory):
+        for name in disk.listdir(directory):
+            disk.unlink(layout.join(directory, name))
+        disk.fsync_dir(directory)
+        disk.rmdir(directory)
+        disk.fsync_dir(layout.parent(directory))
+
+
+def with_journal(disk: Disk) -> Disk:
+    """Return a view of `disk` in which segments opened for reading include their journal entries.
+
+    Tools read the logs of a killed or running node through it, without changing a file. Each
+    journal is read once.
+    """
+    return disk if isinstance(disk, _JournalView) else cast("Disk", _JournalView(disk))
+
+
+@final
+class _JournalView:
+    def __init__(self, disk: Disk) -> None:
+        self._disk = disk
+        self._journals: dict[str, JournalContent] = {}
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._disk, name)
+
+    def open(self, path: str, create: bool, *, writable: bool = True) -> File:
+        writes = [] if writable else self._writes(path)
+        file = self._disk.open(path, create=create, writable=writable)
+        return cast("File", _PatchedFile(file, writes)) if writes else file
+
+    def _writes(self, path: str) -> list[Write]:
+        log, base_lsn = layout.parent(abspath(path)), layout.segment_base(layout.base_name(path))
+        data_dir, name = DataDir(layout.parent(layout.parent(log))), layout.base_name(log)
+        if base_lsn is None or layout.base_name(layout.parent(log)) != "partitions":
+            return []
+        if data_dir.path not in self._journals:
+            self._journals[data_dir.path] = _read_live(self._disk, data_dir.journal)
+        writes = self._journals[data_dir.path].writes.get(name, ())
+        return [write for write in writes if write.base_lsn == base_lsn]
+
+
+def _read_live(disk: Disk, directory: str) -> JournalContent:
+    """Read a journal whose node may be running, and may delete segments meanwhile."""
+    for _ in range(3):
+        try:
+            if not (content := read_journal(disk, directory)).damage:
+                return content
+        except FileNotFoundError:
+            continue
+    return read_journal(disk, directory)
+
+
+@final
+class _PatchedFile:
+    """A segment file for reading, as it would be after a replay."""
+
+    def __init__(self, file: File, writes: list[Write]) -> None:
+        self._file = file
+        self._patches = [(file_position(w.base_lsn, w.lsn), w.data) for w in writes]
+        self.is_scarce = file.is_scarce
+        self.close = file.close
+
+    def pread(self, n: int, pos: int) -> bytes:
+        data = bytearray(self._file.pread(n, pos))
+        for at, patch in self._patches:
+            start, stop = max(at, pos), min(at + len(patch), pos + n)
+            if start < stop:
+                data += bytes(max(0, stop - pos - len(data)))
+                data[start - pos : stop - pos] = patch[start - at : stop - at]
+        return bytes(data)
+
+    def size(self) -> int:
+        return max(self._file.size(), *(at + len(patch) for at, patch in self._patches))
