@@ -75,3 +75,11 @@ def test_names_are_completed(node, capsys, monkeypatch, line, offered):
     assert run([]) == 0
     out, err = capsys.readouterr()
     assert (out.replace("plain,", "").split(), err) == (offered.split(), "")
+
+
+def test_an_import_advises_the_shell(node, capsys, tmp_path):
+    (tmp_path / "events.jsonl").write_text('{"id": "a", "payload": "other"}\n')
+    assert run(
+        ["--server", node.address, "publish", "orders", "--file", f"{tmp_path}/events.jsonl"]
+    )
+    assert "or publish with --replace to" in capsys.readouterr().err

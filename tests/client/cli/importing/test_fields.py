@@ -116,7 +116,7 @@ def test_only_an_absolute_time_is_part_of_the_event_identity() -> None:
         (b'{"payload": "a", "key": ""}', "key is 0 bytes"),
         (b'{"payload": "a", "meta": {"k": [1]}}', '"meta": Expected'),
         (b'{"payload": "\xff"}', "utf-8|UTF-8"),
-        (b'{"payload": "\\ud800"}', "truncated|surrogate"),
+        (b'{"payload": "\\ud800"}', "half of a character"),
         (b"[" * 100_000, "Expected `object`"),
     ],
 )

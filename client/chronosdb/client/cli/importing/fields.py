@@ -20,6 +20,7 @@ from chronosdb.wire.event import Event, Meta
 from chronosdb.wire.limits import MAX_META_BYTES, MAX_TIME_MS
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import MissingZone, is_now, parse_delay_ms, parse_time_ms
+from chronosdb.wire.unreadable import json_problem
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -186,7 +187,7 @@ def _decoded(decode: Callable[[str, ReadOptions], T], text: str, options: ReadOp
     except UnicodeError:
         raise ValueError(f"the text has invalid bytes; {ENCODING_ADVICE}") from None
     except (msgspec.MsgspecError, RecursionError) as error:
-        problem = str(error)[:_MAX_ERROR_CHARS]
+        problem = json_problem(error, text.encode(errors="replace"))[:_MAX_ERROR_CHARS]
         if "unknown field" in problem:
             problem += f"; {COLUMN_ADVICE}"
         elif position := re.search(r"\(byte (\d+)\)$", problem):

@@ -12,6 +12,7 @@ from chronosdb.client.cli.importing.text import Record
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.outcomes import PublishMany, taken_ids
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.wire.advice import reworded
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
 from chronosdb.wire.event import Event
 
@@ -146,7 +147,7 @@ class Importer:
         self.counts.duplicates += duplicates
 
     def _reject(self, record: Record, problem: ChronosError | str) -> None:
-        message = f"{record.location}: {problem}"
+        message = reworded(f"{record.location}: {problem}", "shell")
         if self._on_skipped is None:
             raise Failure(message, Exit.CONFLICT if isinstance(problem, Conflict) else Exit.ERROR)
         self.counts.skipped += 1
