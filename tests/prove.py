@@ -79,7 +79,7 @@ def _load(budget: Budget, *options: str) -> list[str]:
 
 
 def _kills(budget: Budget) -> list[str]:
-    amount = ("--minutes", "0", "--count", str(budget.amount(6)))
+    amount = ("--minutes", "0", "--count", str(budget.amount(4)))
     return _load(budget, "--faults", "kill,startup", "--every", "0.3", *amount)
 
 

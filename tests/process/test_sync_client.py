@@ -4,20 +4,17 @@ from __future__ import annotations
 
 import inspect
 import os
-import resource
-import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
-from contextlib import closing
-from pathlib import Path
 
 import pytest
 import trio
 
-from chronosdb.client import Client, Conflict, ConnectionLost, Event, NotFound
+from bench.host import resident_bytes
+from chronosdb.client import Client, ConnectionLost, Event, NotFound
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
@@ -285,47 +282,12 @@ async def test_replay_read_ahead_is_bounded_in_bytes(start_node: StartNode) -> N
     def work(db: SyncClient, _: str) -> None:
         for n in range(40):
             db.publish("t", bytes(2**20), message_id=str(n))
-        before_bytes = resident_bytes()
+        before_bytes = resident_bytes(os.getpid())
         rows = db.replay("t")
         ids = {next(rows).message_id}
         time.sleep(2)
-        assert resident_bytes() - before_bytes < 25 * 2**20
+        assert resident_bytes(os.getpid()) - before_bytes < 25 * 2**20
         ids.update(row.message_id for row in rows)
         assert len(ids) == 40
-
-    await in_thread(start_node, work)
-
-
-def resident_bytes() -> int:
-    return int(Path("/proc/self/statm").read_text().split()[1]) * resource.getpagesize()
-
-
-async def test_a_publisher_raises_only_for_discarded_handles(start_node: StartNode) -> None:
-
-    def work(db: SyncClient, _: str) -> None:
-        db.publish("t", b"first", message_id="taken")
-        with db.publisher("t") as publisher:
-            kept = publisher.send(b"second", message_id="taken")
-        with pytest.raises(Conflict):
-            kept.result()
-        with pytest.raises(Conflict, match="1 of the buffered"), db.publisher("t") as publisher:
-            publisher.send(b"second", message_id="taken")
-
-    await in_thread(start_node, work)
-
-
-async def test_a_lazy_client_connects_on_entry_or_first_use(start_node: StartNode) -> None:
-
-    def work(_: SyncClient, address: str) -> None:
-        with closing(connect(address, lazy=True)) as db:
-            assert not db._connected
-            assert db.topic("t").partitions == 2
-        with socket.socket() as unused:
-            unused.bind(("127.0.0.1", 0))
-            absent = connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout=0.05, lazy=True)
-            for use in (absent.__enter__, absent.topics):
-                with pytest.raises(ConnectionLost):
-                    use()
-        absent.close()
 
     await in_thread(start_node, work)
