@@ -44,7 +44,7 @@ class Locator:
     def __init__(self, broker: Broker, metadata: Metadata, fanout: Fanout) -> None:
         self._broker = broker
         self._metadata = metadata
-        self._me = fanout.me
+        self._fanout = fanout
         self._warn_at_s = -inf
         fanout.serve(FindEvents, self._serve)
 
@@ -105,7 +105,10 @@ class Locator:
         async def ask(node: str, led: list[int]) -> None:
             request = FindEvents(topic.name, topic.partitions, led, wanted, at_home)
             try:
-                response = await router.request(node, request, EventsFound, SEARCH)
+                if node == self._fanout.me:  # The short timeout is for nodes that may be gone.
+                    response = await self._fanout.request(node, request, EventsFound)
+                else:
+                    response = await router.request(node, request, EventsFound, SEARCH)
             except ChronosError:
                 silent.add(node)
             else:
@@ -115,7 +118,7 @@ class Locator:
         is_upgraded = self._metadata.view.feature_level >= FindEvents.level
         async with trio.open_nursery() as nursery:
             for node, led in by_leader.items():
-                if node not in silent and (is_upgraded or node == self._me):
+                if node not in silent and (is_upgraded or node == self._fanout.me):
                     nursery.start_soon(ask, node, led)
         return sorted(found), sorted(unknown)
 
