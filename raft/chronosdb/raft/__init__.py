@@ -79,24 +79,17 @@ from chronosdb.raft.options import Options
 from chronosdb.raft.outcomes import OnResult, Outcome
 from chronosdb.raft.replica import Replica
 
-# Former names, kept for compatibility.
-BeginLife = RegisterIncarnation
-NOBODY = NO_LEADER
-StorageDamagedError = StorageCorruptError
-
 __all__ = [
     "CLUSTER_SETTINGS",
     "GROUP_SETTINGS",
     "LATEST_LEVEL",
     "LEVEL_SETTING",
-    "NOBODY",
     "NO_LEADER",
     "TOPIC_SETTINGS",
     "AdmitNode",
     "AdvanceSchedules",
     "AlterPartitions",
     "BadMessageError",
-    "BeginLife",
     "BumpEpochs",
     "ChangeVoters",
     "ClusterView",
@@ -149,7 +142,6 @@ __all__ = [
     "Status",
     "Storage",
     "StorageCorruptError",
-    "StorageDamagedError",
     "SwapAccount",
     "TopicInfo",
     "Transport",

@@ -132,8 +132,6 @@ class Replica:
         """Whether this node is the only voter, and so needs no ticks while idle."""
         return self._core.voters.names == (self._node_id,)
 
-    is_alone = is_standalone  # Former name, kept for compatibility.
-
     @property
     def term(self) -> int:
         """The current Raft term."""

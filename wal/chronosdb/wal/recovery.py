@@ -84,11 +84,6 @@ class Recovery:
     unreadable: bool = False
     """Whether `corruption` includes read errors, which may be transient."""
 
-    @property
-    def damage(self) -> tuple[str, ...]:
-        """The former name of `corruption`, kept for compatibility."""
-        return self.corruption
-
     def __str__(self) -> str:
         text = (
             f"log {self.directory}: {self.segments} segments, "

@@ -150,8 +150,6 @@ class ScheduleInfo:
         """Return whether the schedule already has this topic, definition and paused state."""
         return (self.topic, self.definition, self.paused) == (topic, definition, paused)
 
-    says = matches  # Former name, kept for compatibility.
-
 
 @dataclass(frozen=True, slots=True)
 class ClusterView:
