@@ -77,6 +77,11 @@ class ClientThread:
                 await self._stop.wait()
 
 
+# The first finalizer registers the exit handler that turns all finalizers off. That handler must
+# run after ours, because publishers rely on finalizers to report failures that nobody has seen.
+weakref.finalize(ClientThread, _running.clear).detach()
+
+
 # Registered on import, so that exit handlers registered later can still use their clients.
 @atexit.register
 def _close_all() -> None:
