@@ -248,3 +248,16 @@ def test_credits_rotate_once_held_events_make_them_scarce() -> None:
         seen |= {place for place, account in enumerate(accounts) if account.granted}
         credits_.rotate()
     assert seen == {0, 1, 2}
+
+
+def test_a_node_with_plenty_of_credits_gets_more_in_bulk() -> None:
+    pool = Credits(330)
+    account = pool.add()
+    pool.attach(account)
+    grants = []
+    for _ in range(22):
+        pool.receive(account, 1)
+        pool.hand_out(account, 1)
+        pool.settle(account, 1)
+        grants.append(pool.next_grant(account))
+    assert grants == ([0] * 10 + [11]) * 2

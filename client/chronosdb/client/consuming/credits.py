@@ -7,7 +7,12 @@ fewer credits than nodes, the nodes take turns.
 
 from __future__ import annotations
 
+from typing import Final
+
 from chronosdb.wire.errors import ProtocolError
+
+#: A node has plenty of credits if they are this many times the free ones.
+_PLENTY: Final = 32
 
 
 class NodeCredits:
@@ -157,9 +162,10 @@ class Credits:
 
         While only a few credits are free, return 0 so that the node later delivers a larger batch.
         There is no such delay if the client's buffer holds no events, or if the node has neither
-        credits nor buffered events.
+        credits nor buffered events. A node that has plenty is not sent a message for a few more.
         """
-        if not (spare := self.spare):
+        spare = self.spare
+        if spare * _PLENTY <= account.granted:
             return 0
         available = account.granted + account.buffered
         if available and self.buffered and 2 * spare * len(self._accounts) < self.capacity:

@@ -13,6 +13,7 @@ from typing import TypeAlias
 import anyio
 
 from chronosdb.client.runtime.seams import this_thread
+from chronosdb.client.runtime.signal import event_factory
 
 #: A frame, or a function that builds it just before it is written.
 Outgoing: TypeAlias = bytes | Callable[[], bytes]
@@ -22,9 +23,10 @@ class Outbox:
     """A queue of frames to send. The connection's limit on requests in flight bounds its size."""
 
     def __init__(self) -> None:
+        self._new_event = event_factory()
         self._frames: deque[Outgoing] = deque()
         #: Invariant: set exactly when frames are queued, ignoring those from other threads.
-        self._filled = anyio.Event()
+        self._filled = self._new_event()
         #: Set when everything is written; None if no task is waiting for that.
         self._idle: anyio.Event | None = None
         #: True while the writer has sent everything and is waiting for frames.
@@ -71,7 +73,7 @@ class Outbox:
             taken.append(outgoing if isinstance(outgoing, bytes) else outgoing())
             size += len(taken[-1])
         if not self._frames and self._filled.is_set():
-            self._filled = anyio.Event()
+            self._filled = self._new_event()
         return taken[0] if len(taken) == 1 else b"".join(taken)
 
     def abandon(self) -> None:

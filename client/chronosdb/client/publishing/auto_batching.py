@@ -28,6 +28,7 @@ from chronosdb.client.publishing.outcomes import Outcome, publish_each
 from chronosdb.client.publishing.publisher import results
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
+from chronosdb.client.runtime.signal import event_factory
 from chronosdb.wire import Event, Row
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
@@ -76,7 +77,7 @@ class _Frame:
         "to",
     )
 
-    def __init__(self, to: Destination) -> None:
+    def __init__(self, to: Destination, done: anyio.Event) -> None:
         self.to = to
         self.events: list[Event] = []
         self.nbytes = 0
@@ -85,7 +86,7 @@ class _Frame:
         #: The first attempt, once it has been queued.
         self.sent_request: SentRequest | None = None
         self.outcomes: Sequence[Outcome] = ()
-        self.done = anyio.Event()
+        self.done = done
         #: The `id()` of each event whose caller was cancelled. Retries omit them, so that an event
         #: found missing does not appear later. Shared with the frames split off this one.
         self.cancelled: set[int] = set()
@@ -125,9 +126,9 @@ class _Queue:
 
     __slots__ = ("frame", "in_flight")
 
-    def __init__(self, to: Destination) -> None:
+    def __init__(self, frame: _Frame) -> None:
         #: The newest frame.
-        self.frame = _Frame(to)
+        self.frame = frame
         #: The number of frames that the next one waits for.
         self.in_flight = 0
 
@@ -139,6 +140,7 @@ class AutoBatcher:
         self._cluster = cluster
         self._tasks = tasks
         self._ids = ids
+        self._new_event = event_factory()
         #: Invariant: each queue has a frame in flight.
         self._queues: dict[Destination, _Queue] = {}
         #: Frames in flight without a retry task. Invariant: `_watch` runs while there are any.
@@ -151,9 +153,9 @@ class AutoBatcher:
             raise client_closed()
         queue = self._queues.get(to)
         if queue is None:
-            queue = self._queues[to] = _Queue(to)
+            queue = self._queues[to] = _Queue(_Frame(to, self._new_event()))
         elif not queue.frame.open:
-            queue.frame = _Frame(to)
+            queue.frame = _Frame(to, self._new_event())
         frame = queue.frame
         index = frame.add(event)
         if frame not in self._in_flight and not (frame.open and queue.in_flight):
@@ -170,7 +172,7 @@ class AutoBatcher:
 
     async def finish(self, first: FirstAttempt, event: Event) -> PublishResult:
         """Wait for the response to a publish of `event`, and retry it as needed."""
-        frame = _Frame(first.to)
+        frame = _Frame(first.to, self._new_event())
         frame.sent, frame.sent_request = [frame.add(event)], first.sent_request
         return (await self._finish(frame))[0]
 
@@ -179,9 +181,6 @@ class AutoBatcher:
     def _send(self, frame: _Frame, queue: _Queue) -> None:
         queue.in_flight += 1
         self._in_flight[frame] = None
-        if not self._watched:
-            self._watched = True
-            self._tasks.start_soon(self._watch)
         connection = self._cluster.open(frame.to.partition)
         if connection is None:
             self._start_retry(frame)
@@ -189,6 +188,9 @@ class AutoBatcher:
         reply = connection.send_deferred(partial(self._request, frame))
         frame.sent_request = connection, reply
         reply.then(partial(self._on_response, frame))
+        if not self._watched:  # Last, so that the connection's writer runs before the new task.
+            self._watched = True
+            self._tasks.start_soon(self._watch)
 
     def _request(self, frame: _Frame, request: int) -> m.Publish:
         """Build the publish request for a batch, just before it is sent.
@@ -268,7 +270,7 @@ class AutoBatcher:
 
     async def _store(self, whole: _Frame, events: Sequence[Event]) -> list[PublishResult]:
         """Publish part of a rejected batch again as a separate request, and return the results."""
-        frame = _Frame(whole.to)
+        frame = _Frame(whole.to, self._new_event())
         frame.events += events
         frame.cancelled = whole.cancelled
         return await self._finish(frame)
