@@ -4,17 +4,19 @@ from __future__ import annotations
 
 import inspect
 import os
+import socket
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 import trio
 
 from bench.host import resident_bytes
-from chronosdb.client import Client, ConnectionLost, Event, NotFound
+from chronosdb.client import Client, Conflict, ConnectionLost, Event, NotFound
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
@@ -289,5 +291,36 @@ async def test_replay_read_ahead_is_bounded_in_bytes(start_node: StartNode) -> N
         assert resident_bytes(os.getpid()) - before_bytes < 25 * 2**20
         ids.update(row.message_id for row in rows)
         assert len(ids) == 40
+
+    await in_thread(start_node, work)
+
+
+async def test_a_publisher_raises_only_for_discarded_handles(start_node: StartNode) -> None:
+
+    def work(db: SyncClient, _: str) -> None:
+        db.publish("t", b"first", message_id="taken")
+        with db.publisher("t") as publisher:
+            kept = publisher.send(b"second", message_id="taken")
+        with pytest.raises(Conflict):
+            kept.result()
+        with pytest.raises(Conflict, match="1 of the buffered"), db.publisher("t") as publisher:
+            publisher.send(b"second", message_id="taken")
+
+    await in_thread(start_node, work)
+
+
+async def test_a_lazy_client_connects_on_entry_or_first_use(start_node: StartNode) -> None:
+
+    def work(_: SyncClient, address: str) -> None:
+        with closing(connect(address, lazy=True)) as db:
+            assert not db._connected
+            assert db.topic("t").partitions == 2
+        with socket.socket() as unused:
+            unused.bind(("127.0.0.1", 0))
+            absent = connect(f"127.0.0.1:{unused.getsockname()[1]}", timeout=0.05, lazy=True)
+            for use in (absent.__enter__, absent.topics):
+                with pytest.raises(ConnectionLost):
+                    use()
+        absent.close()
 
     await in_thread(start_node, work)
