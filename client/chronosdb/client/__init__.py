@@ -53,6 +53,7 @@ from chronosdb.wire.messages import (
     TopicStats,
     UserInfo,
 )
+from chronosdb.wire.retention import RetentionWarning
 
 __all__ = [
     "Access",
@@ -88,6 +89,7 @@ __all__ = [
     "Reject",
     "Replay",
     "ReplayedEvent",
+    "RetentionWarning",
     "RetryLater",
     "RoleInfo",
     "Schedule",

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import logging
+import warnings
 from collections.abc import AsyncIterator, Iterable
 from contextlib import asynccontextmanager
 from functools import partial
@@ -71,9 +71,7 @@ from chronosdb.wire.event import (
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import MAX_BATCH_EVENTS, MAX_DELAY_MS, MAX_TIME_MS, MIN_TIME_MS
 from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary, NodeStats, TopicInfo
-from chronosdb.wire.retention import warn_of_window
-
-logger = logging.getLogger(__name__)
+from chronosdb.wire.retention import RetentionWarning, window_warning
 
 
 class Client:
@@ -138,8 +136,8 @@ class Client:
         checked = {**check_settings(settings, retention), **safety}
         reply = await self._cluster.call(m.CreateTopic(0, name, partitions, checked))
         self._cluster.update_topic(reply)
-        if reply.created:
-            warn_of_window(logger, name, checked, reply.topic.settings)
+        if reply.created and (warning := window_warning(name, checked, reply.topic.settings)):
+            warnings.warn(warning, RetentionWarning, stacklevel=2)
         return reply.topic
 
     async def update_topic(
@@ -166,7 +164,8 @@ class Client:
         names = check_reset(reset)
         reply = await self._cluster.call(m.UpdateTopic(0, name, changes, names))
         self._cluster.update_topic(reply)
-        warn_of_window(logger, name, changes, reply.topic.settings)
+        if warning := window_warning(name, changes, reply.topic.settings):
+            warnings.warn(warning, RetentionWarning, stacklevel=2)
         return reply.topic
 
     async def topics(self) -> list[TopicInfo]:

@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from chronosdb.client import RetentionWarning
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.stored.records import Kind
 from tests.node.health.test_problems import MIB, leave_free, problems
@@ -148,17 +149,13 @@ async def test_all_replicas_delete_the_same_records(clock, full):
 
 
 async def test_a_size_limit_that_the_dedup_window_overrides_says_so(clock, caplog):
-    def warned():
-        return [
-            one.name.split(".")[1] for one in caplog.records if "deletes nothing" in one.message
-        ]
-
     async with topic_broker(clock, **LARGE) as (node, client), node.library() as db:
         await db.create_topic("fits", retention_bytes=1000, dedup_window_ms=1000)
-        assert warned() == []
-        await db.create_topic("other", retention_bytes=1000)
-        await db.update_topic("t", retention_bytes=1000)
-        assert warned() == ["node", "client"] * 2
+        with pytest.warns(RetentionWarning, match="topic other: .* set dedup_window_ms"):
+            await db.create_topic("other", retention_bytes=1000)
+        with pytest.warns(RetentionWarning):
+            await db.update_topic("t", retention_bytes=1000)
+        assert caplog.text.count("retention_bytes deletes nothing") == 2
         await client.publish(event("a", None, bytes(5000)))
         assert "the dedup window pins" in (await problems(node))["log_pinned"].message
 

@@ -20,6 +20,7 @@ from chronosdb.client.cli.output import printable
 from chronosdb.client.cli.plugins import load_command
 from chronosdb.client.runtime.standard_streams import open_closed_streams
 from chronosdb.client.time_warning import ImplausibleTimeWarning
+from chronosdb.wire.retention import RetentionWarning
 
 _PLUGINS: Final = "chronosdb.commands"
 _PACKAGE: Final = "chronosdb.client.cli"
@@ -84,6 +85,7 @@ def run(argv: Sequence[str], **overrides: Any) -> int:
         # Times were checked as text. The library sees only numbers, and would doubt a date in 1970.
         with warnings.catch_warnings(action="ignore", category=ImplausibleTimeWarning):
             warnings.simplefilter("always", ScheduleWarning)
+            warnings.simplefilter("always", RetentionWarning)
             warnings.showwarning = _show_warning
             _invoke(argv, overrides)
         sys.stdout.flush()

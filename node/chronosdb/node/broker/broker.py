@@ -43,7 +43,7 @@ from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
-from chronosdb.wire.retention import warn_of_window
+from chronosdb.wire.retention import window_warning
 
 logger = logging.getLogger(__name__)
 
@@ -296,7 +296,8 @@ class Broker:
         )
         await self._metadata.propagate()
         info = self.topic(name)
-        warn_of_window(logger, name, changes, info.settings)
+        if warning := window_warning(name, changes, info.settings):
+            logger.warning("%s", warning)
         return info
 
     async def delete_topic(self, info: TopicInfo) -> None:
@@ -395,7 +396,8 @@ class Broker:
             await self._partition_manager.created(info)
         if result.created:
             logger.info("topic %s was created", info.name)
-            warn_of_window(logger, info.name, command.settings, info.settings)
+            if warning := window_warning(info.name, command.settings, info.settings):
+                logger.warning("%s", warning)
         return info, result.created
 
     async def _open_partitions(self, topic: str, index: int | None) -> None:
