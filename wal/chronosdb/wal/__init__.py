@@ -55,17 +55,11 @@ else:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
 
 
-# Former names, kept for compatibility.
-DamagedRecord = CorruptRecord
-LogDamaged = LogCorrupt
-ViewsDamaged = ViewsCorrupt
-
 __all__ = [
     "HEADER_BYTES",
     "SEAL_KIND",
     "BadCopy",
     "CorruptRecord",
-    "DamagedRecord",
     "DataDir",
     "Disk",
     "DiskFull",
@@ -79,7 +73,6 @@ __all__ = [
     "Log",
     "LogClosed",
     "LogCorrupt",
-    "LogDamaged",
     "LogFailed",
     "LogMissing",
     "LogOptions",
@@ -98,7 +91,6 @@ __all__ = [
     "UnreadableTail",
     "VerifyReport",
     "ViewsCorrupt",
-    "ViewsDamaged",
     "ViewsUnavailable",
     "WalError",
     "WrongLog",

@@ -29,8 +29,6 @@ class ReadableLog:
         """The latest corruption found by a read, until `clear_corruption` is called."""
         return self._reader.corruption
 
-    damage = corruption  # Former name, kept for compatibility.
-
     def clear_corruption(self) -> None:
         """Forget the corruption that a read last found."""
         self._reader.corruption = None

@@ -78,8 +78,6 @@ class Point(Struct, frozen=True, gc=False):
             return f"the record's time {record.ts_ms} is before the previous record's, {self.ts_ms}"
         return None
 
-    misfit = mismatch  # Former name, kept for compatibility.
-
 
 class Record(Struct, frozen=True, gc=False):
     """A stored log record.

@@ -31,6 +31,7 @@ from chronosdb.node.partition.writing import failed_effects
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.signal import Signal
@@ -133,7 +134,7 @@ class Relay:
 
     async def _drain(self, lane: _Lane) -> None:
         source, target = lane.source, lane.target
-        delay_s, warn_at_s = _RETRY_MIN_S, trio.current_time() + _WARN_S
+        backoff, warn_at_s = Backoff(_RETRY_MIN_S, _RETRY_MAX_S), trio.current_time() + _WARN_S
         while lane.queue and not source.stopping:
             try:
                 await self._relay_some(lane)
@@ -149,10 +150,10 @@ class Relay:
                         target.partition,
                         error,
                     )
-                await trio.sleep(delay_s)
-                delay_s = min(2 * delay_s, _RETRY_MAX_S)
+                await trio.sleep(backoff.next_s())
             else:
-                delay_s, warn_at_s = _RETRY_MIN_S, trio.current_time() + _WARN_S
+                backoff.reset()
+                warn_at_s = trio.current_time() + _WARN_S
         del self._lanes[source, target]
 
     async def _relay_some(self, lane: _Lane) -> None:

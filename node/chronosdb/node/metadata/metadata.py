@@ -24,6 +24,7 @@ from chronosdb.node.peers.membership import PeerInfo, peers_of, read_peer_list, 
 from chronosdb.node.peers.peers import Peers, RemovedFromCluster
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.runtime import errors as faults
+from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment, Listeners
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.signal import Signal
@@ -401,7 +402,7 @@ class Metadata:
 
     async def _outcome_of(self, request: Request, *, as_leader: bool) -> Outcome:
         """Retry a metadata request until it is known to be applied or rejected (clusters only)."""
-        pause_s = _RETRY_MIN_S
+        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
         # An attempt with an unknown outcome may still apply, even if a later one is rejected.
         unknown: OutcomeUnknownError | None = None
         while self._replica.is_leader or not as_leader:
@@ -411,8 +412,7 @@ class Metadata:
             uncertain = unknown or isinstance(outcome, NotLeadingError)
             if isinstance(outcome, Result) or not uncertain or self._cluster is None:
                 return outcome
-            await trio.sleep(pause_s)
-            pause_s = min(2 * pause_s, _RETRY_MAX_S)
+            await trio.sleep(backoff.next_s())
         return unknown or NotLeadingError("this node is no longer the Raft leader")
 
     async def _attempt(self, request: Request) -> Outcome:

@@ -25,6 +25,7 @@ from chronosdb.node.peers.handshake import (
 from chronosdb.node.peers.outbox import Outbox
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Network
 
 logger = logging.getLogger(__name__)
@@ -89,7 +90,7 @@ class Link:
 
     async def run(self) -> None:
         """Connect, send queued frames and reconnect, until cancelled."""
-        backoff_s = _BACKOFF_MIN_S
+        backoff = Backoff(_BACKOFF_MIN_S, _BACKOFF_MAX_S)
         while True:
             began_s, self._found = trio.current_time(), False
             problem = await self._connect_once()
@@ -98,9 +99,8 @@ class Link:
             if not self._found:
                 self._addresses.rotate()
             if trio.current_time() - began_s > _STABLE_S:
-                backoff_s = _BACKOFF_MIN_S
-            await trio.sleep(backoff_s * (0.5 + self._context.random() / 2))
-            backoff_s = min(2 * backoff_s, _BACKOFF_MAX_S)
+                backoff.reset()
+            await trio.sleep(backoff.next_s() * (0.5 + self._context.random() / 2))
 
     async def _connect_once(self) -> str:
         """Run one connection and return the reason why it ended."""

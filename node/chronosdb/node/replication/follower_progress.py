@@ -23,6 +23,7 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
+from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.wal import Log
 
 #: This much of the log's tail is assumed to be in the page cache, and is read on the event loop.
@@ -99,7 +100,7 @@ class FollowerProgress:
         self._sent_watermark = -1
         #: The start of the leader's log, as last reported to the follower.
         self._sent_start_lsn = 0
-        self._pause_s = _PAUSE_MIN_S
+        self._backoff = Backoff(_PAUSE_MIN_S, _PAUSE_MAX_S)
 
     @property
     def name(self) -> str:
@@ -226,7 +227,7 @@ class FollowerProgress:
             self.failed()
             return
         if item.whole:  # a partial record can still be rejected, e.g. by a full disk
-            self._pause_s = _PAUSE_MIN_S
+            self._backoff.reset()
             self._next_lsn = self._acked_lsn = response.end_lsn
             self._sent_watermark = item.high_watermark
             self._sent_start_lsn = item.start_lsn
@@ -239,5 +240,4 @@ class FollowerProgress:
 
     def pause_s(self) -> float:
         """Return the next retry delay, with exponential backoff."""
-        pause_s, self._pause_s = self._pause_s, min(2 * self._pause_s, _PAUSE_MAX_S)
-        return pause_s
+        return self._backoff.next_s()

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final, TypeAlias
 
 import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.changes import check_reschedule
-from chronosdb.node.partition.writing.staging import Existing, ReadNeeded, Staging
+from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
@@ -150,10 +148,7 @@ class EffectPlan:
             and self._staging.in_memory(offset) is None
         ]
 
-        def compare(first: int, page: Page) -> None:
-            for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
-                self._reads[i, offset] = self._compare(i, page.batch, row)
+        def compare(i: int, offset: int, stored: EventBatch, row: int) -> None:
+            self._reads[i, offset] = self._compare(i, stored, row)
 
-        if cold:
-            offsets = np.array([offset for _, offset in cold], np.int64)
-            raise ReadNeeded(partial(self._staging.events.visit, offsets, compare))
+        self._staging.read_first(cold, compare)

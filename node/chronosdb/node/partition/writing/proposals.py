@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from itertools import compress, count
 from typing import Final, cast
 
@@ -14,13 +14,12 @@ from msgspec.structs import replace
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import FEW
-from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.state import GroupState
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.staging import Existing, ReadNeeded, Staging
+from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.sched import RetryRows, RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
@@ -201,14 +200,11 @@ class PublishProposal:
             elif (i, offset) not in self._read:
                 cold.append((i, offset))
 
-        def compare(first: int, page: Page) -> None:
-            for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
-                self._existing[i, offset] = Existing.of(self._batch, i, page.batch, row)
-                self._read.add((i, offset))
+        def compare(i: int, offset: int, stored: EventBatch, row: int) -> None:
+            self._existing[i, offset] = Existing.of(self._batch, i, stored, row)
+            self._read.add((i, offset))
 
-        if cold:
-            offsets = np.array([offset for _, offset in cold], np.int64)
-            raise ReadNeeded(partial(staging.events.visit, offsets, compare))
+        staging.read_first(cold, compare)
 
 
 class SettleProposal:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from functools import partial
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -17,6 +18,7 @@ from msgspec import Struct
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import FEW, NOTHING, Due
+from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.relay_records import Serial
 from chronosdb.node.partition.views.event_state import EventState, event_state
@@ -137,6 +139,22 @@ class Staging(Struct):
     def is_current(self, name: str, group: GroupState) -> bool:
         """Tell whether a consumer group was neither reset nor deleted since `group` was read."""
         return name not in self.groups and self.state.groups.get(name) is group
+
+    def read_first(
+        self, cold: Sequence[tuple[int, int]], found: Callable[[int, int, EventBatch, int], None]
+    ) -> None:
+        """Raise ReadNeeded unless `cold`, a list of (index, offset) pairs, is empty.
+
+        The read calls `found(index, offset, batch, row)` with the stored event of each pair.
+        """
+
+        def visit(first: int, page: Page) -> None:
+            for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
+                found(i, offset, page.batch, row)
+
+        if cold:
+            offsets = np.array([offset for _, offset in cold], np.int64)
+            raise ReadNeeded(partial(self.events.visit, offsets, visit))
 
     def in_memory(self, offset: int) -> Stored | None:
         """Return the batch that holds `offset`, if it is staged for this commit or cached."""
