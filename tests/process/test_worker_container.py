@@ -134,3 +134,18 @@ async def test_a_process_that_never_gets_the_gil_back_exits(site, monkeypatch) -
         await trio.sleep(28)
         await worker.exits(1)
         assert "in job" in worker.output
+
+
+async def test_a_call_that_keeps_the_gil_outlasts_the_ack_and_idle_timeouts(start_node, tmp_path):
+    node = await start_node("--handshake-timeout", "2s", "--idle-timeout", "2s")
+    (tmp_path / "app.py").write_text(APPLICATION)
+    async with connect(node.address) as db:
+        await db.create_topic("jobs", ack_timeout_ms=500, max_attempts=1)
+        await db.publish_many("jobs", [Event(payload=b"4"), Event(payload=b"0")])
+        with Program(tmp_path, node.address, "chronos", "worker", "app") as worker:
+            await worker.prints("begin")
+            await trio.sleep(3)
+            assert [member.leased for member in (await db.group("jobs", "g")).members] == [2]
+            await worker.prints("end", 2)
+            await worker.stop()
+            assert worker.output.count("begin") == 2

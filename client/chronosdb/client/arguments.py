@@ -33,6 +33,8 @@ STARTS: Final = ("earliest", "latest")
 #: Acknowledgement levels, indexed by their wire value.
 ACKS: Final = ("leader", "quorum", "all")
 _NAME: Final = re.compile(NAME_PATTERN)
+#: The default size of the events that a consumer buffers from one node.
+BUFFER_BYTES: Final = 16 * 1024 * 1024
 
 
 def check_name(what: str, name: object) -> str:
@@ -280,3 +282,8 @@ def schedule_runs(expires_after: Duration | None, overlap: str) -> tuple[int | N
     if after_ms == 0:
         raise InvalidArgument("expires_after must be at least 1 ms, or no event would be delivered")
     return after_ms, overlap == "skip"
+
+
+def check_buffer_bytes(buffer_bytes: int) -> int:
+    """Return a consumer's limit on buffered bytes, or raise InvalidArgument."""
+    return check_count("buffer_bytes", buffer_bytes, 1, 2**40)

@@ -16,7 +16,9 @@ from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.arguments import (
+    BUFFER_BYTES,
     check_acks,
+    check_buffer_bytes,
     check_count,
     check_credits,
     check_mode,
@@ -581,6 +583,8 @@ class Client:
         mode: str = "ordered",
         start: Time = "earliest",
         max_runtime: Duration | None = None,
+        buffer_bytes: int = BUFFER_BYTES,
+        max_stall: Duration = 0,
     ) -> AsyncIterator[Subscription]:
         """Join a consumer group, and yield a `Subscription` that iterates over deliveries.
 
@@ -596,6 +600,10 @@ class Client:
             start: Where a new group starts: "earliest", "latest", an aware datetime or epoch ms.
             max_runtime: How many seconds a lease is renewed inside `async with event:`. After that,
                 the attempt has failed. The default is ten ack timeouts, and the minimum is one.
+            buffer_bytes: A node sends no more while this much from it waits in the client's buffer.
+            max_stall: How long this process may be unresponsive, as under a C call that holds the
+                GIL, and keep its events. Leases then last at least 1.5 times as long. The events
+                still move at once if the process dies, and after the ack timeout if its host does.
 
         Raises:
             InvalidArgument: an argument is invalid.
@@ -607,6 +615,8 @@ class Client:
             check_mode(mode),
             check_start(start, "start", self._seams.now_ms()),
             self._seams.random_bytes(16).hex(),
+            check_buffer_bytes(buffer_bytes),
+            span_ms("max_stall", max_stall, MAX_DELAY_MS),
         )
         runtime_s = None
         if max_runtime is not None:

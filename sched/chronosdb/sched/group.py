@@ -186,18 +186,25 @@ class GroupQueue:
         return position in self._parked
 
     def take(
-        self, member: int, limit: int, end: int, now_ms: int, *, buffered: bool = False
+        self,
+        member: int,
+        limit: int,
+        end: int,
+        now_ms: int,
+        *,
+        buffered: bool = False,
+        lease_ms: int = 0,
     ) -> list[Grant]:
         """Lease up to `limit` events to a consumer, and return the ranges to deliver.
 
         Due retries come first, then events never delivered, each in firing order. Only events
         numbered below `end` are considered. With `buffered`, the events do not count as started
-        until the consumer reports it.
+        until the consumer reports it. `lease_ms` replaces the ack timeout.
         """
         if self._departures:
             return []
         stage = Stage.BUFFERED if buffered else Stage.STARTED
-        deadline_ms = now_ms + self.policy.ack_timeout_ms
+        deadline_ms = now_ms + (lease_ms or self.policy.ack_timeout_ms)
         fresh_end = 0 if self.is_full else end
         grants = []
         if self._retries:

@@ -134,3 +134,29 @@ async def test_max_events_is_exact_and_every_call_is_reported(db) -> None:
     assert [round(report.duration_s) for report in reports] == [10] * 5
     assert [round(report.lateness_s) for report in reports] == [0, 0, 0, 10, 10]
     assert await outcome(db) == (6, [])
+
+
+async def test_a_stall_past_the_ack_timeout_repeats_nothing(db, autojump_clock) -> None:
+    attempts = []
+
+    async def handle(event) -> None:
+        attempts.append(event.attempt)
+        autojump_clock.jump(10)  # Five ack timeouts, without a turn of the event loop.
+        await trio.sleep(1)
+
+    await run_for(60, worker_of(handle), db, events=3)
+    assert (attempts, await outcome(db)) == ([1, 1, 1], (0, []))
+
+
+@pytest.mark.parametrize("concurrency", [1, 6])
+async def test_the_buffer_is_bounded_in_bytes_without_limiting_concurrency(db, concurrency) -> None:
+    async def handle() -> None:
+        await trio.sleep(10)
+
+    for size in [10] + [1_100_000] * 12:
+        await db.publish("t", bytes(size))
+    async with worker_of(handle, concurrency=concurrency, buffer_bytes=2_000_000).running(db):
+        await trio.sleep(5)
+        assert (await db.group("t", "g")).members[0].leased == concurrency + 2
+        await trio.sleep(130)
+    assert await outcome(db) == (0, [])

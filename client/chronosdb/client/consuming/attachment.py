@@ -33,6 +33,9 @@ class SubscriptionOptions:
     start: str | int
     #: Identifies the member across nodes. Always set, since a standalone node may become a cluster.
     member: str
+    #: See `Subscribe`.
+    buffer_bytes: int = 0
+    stall_ms: int = 0
 
 
 class Source(NamedTuple):
@@ -65,13 +68,16 @@ class Attachment:
         self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
         #: The futures of those that a caller waits for.
         self._awaited: set[ResponseFuture] = set()
-        #: The amount of the Credit message that is queued but not yet encoded.
-        self._granting = 0
+        #: The credits and bytes for the next Credit message, and whether it is queued.
+        self._granting = self._freed_bytes = 0
+        self._credit_queued = False
+        self._buffer_bytes = 0
 
     def subscribe(
         self, options: SubscriptionOptions, credits_: int, sink: Sink, leave: Callable[[], object]
     ) -> ResponseFuture:
         """Join the consumer group; see `Connection.bind` for the callbacks."""
+        self._buffer_bytes = options.buffer_bytes
         self.connection.bind(self.subscription, sink, leave)
         return self.connection.send_request(
             lambda request: m.Subscribe(
@@ -84,6 +90,8 @@ class Attachment:
                 credits_,
                 options.member,
                 cooperative=self.cooperative,
+                buffer_bytes=options.buffer_bytes,
+                stall_ms=options.stall_ms,
             )
         )
 
@@ -96,9 +104,16 @@ class Attachment:
 
     def grant(self, count: int) -> None:
         """Grant flow-control credits, which let the node send `count` more events."""
-        if not self._granting:
-            self.connection.send_one_way(self._make_credit)
         self._granting += count
+        if not self._credit_queued:
+            self._credit_queued = True
+            self.connection.send_one_way(self._make_credit)
+
+    def free(self, nbytes: int) -> None:
+        """Tell the node that a batch has left the buffer. Small amounts wait for the next grant."""
+        self._freed_bytes += nbytes
+        if 0 < self._buffer_bytes <= 2 * self._freed_bytes:
+            self.grant(0)
 
     def recall(self, count: int) -> ResponseFuture:
         """Ask the node to give back up to `count` unused credits (permits to send one event)."""
@@ -187,8 +202,9 @@ class Attachment:
             self.connection.send_one_way(lambda: m.Idle(self.subscription))
 
     def _make_credit(self) -> m.Credit:
-        granting, self._granting = self._granting, 0
-        return m.Credit(self.subscription, granting)
+        credit = m.Credit(self.subscription, self._granting, self._freed_bytes)
+        self._granting, self._freed_bytes, self._credit_queued = 0, 0, False
+        return credit
 
     def _queue_ack(self, source: Source) -> tuple[list[Run], ResponseFuture]:
         """Queue an empty ack request; return its list of event ranges and its response future.

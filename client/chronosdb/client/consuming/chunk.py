@@ -34,6 +34,7 @@ class Chunk:
         "handed",
         "lease_s",
         "marks",
+        "nbytes",
         "offsets",
         "partition",
         "positions",
@@ -48,6 +49,7 @@ class Chunk:
     def __init__(self, message: m.Deliver, attachment: Attachment) -> None:
         """Parse a Deliver message; raise ProtocolError if its per-event arrays differ in length."""
         self.batch = ReadBatch(message.batch)
+        self.nbytes = len(message.batch)
         count = self.batch.count
         #: The subscription that holds the leases.
         self.attachment = attachment

@@ -215,6 +215,7 @@ class Inbox:
         chunk.handed = stop
         if stop == chunk.end:
             self._chunks.popleft()
+            chunk.attachment.free(chunk.nbytes)
 
     def _skip_expired(self, chunk: Chunk, now_s: float) -> None:
         """Return the expired events at the front of the buffer to the node, which drops them."""
@@ -249,6 +250,7 @@ class Inbox:
         chunk.end = end
         if chunk.handed == end:
             self._chunks.remove(chunk)
+            chunk.attachment.free(chunk.nbytes)
         self.credits.hand_out(chunk.attachment.account, count)
         self._free(chunk, count)
         self._notify()  # An event that waited to run alone may have blocked the buffer.

@@ -14,7 +14,7 @@ from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
-from chronosdb.client.arguments import check_acks, check_name
+from chronosdb.client.arguments import BUFFER_BYTES, check_acks, check_name
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.network.tls import Tls
@@ -300,10 +300,19 @@ class SyncClient(SyncWrapper[Client]):
         mode: str = "ordered",
         start: Time = "earliest",
         max_runtime: Duration | None = None,
+        buffer_bytes: int = BUFFER_BYTES,
+        max_stall: Duration = 0,
     ) -> Iterator[SyncSubscription]:
         """Join a consumer group and yield an iterator of deliveries; see `Client.consume`."""
         subscription = self._wrapped.consume(
-            topic, group=group, credits=credits, mode=mode, start=start, max_runtime=max_runtime
+            topic,
+            group=group,
+            credits=credits,
+            mode=mode,
+            start=start,
+            max_runtime=max_runtime,
+            buffer_bytes=buffer_bytes,
+            max_stall=max_stall,
         )
         with self._bridge.enter(subscription) as events:
             yield SyncSubscription(self._bridge, events)

@@ -25,6 +25,7 @@ class Handler:
     start: Time
     concurrency: int
     credits: int
+    buffer_bytes: int
     timeout_s: float
     rate: float | None
     max_lost_threads: int

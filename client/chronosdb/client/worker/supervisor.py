@@ -103,6 +103,9 @@ class Supervisor:
                     credits=handler.credits,
                     start=handler.start,
                     max_runtime=handler.timeout_s + _LEASE_MARGIN_S,
+                    buffer_bytes=handler.buffer_bytes,
+                    # The next call can take the GIL before the previous one's ack is written.
+                    max_stall=2 * (handler.timeout_s + _LEASE_MARGIN_S),
                 )
                 self._subscriptions.append(await stack.enter_async_context(subscription))
                 log.info("%s handles %s in group %s", handler.name, handler.topic, handler.group)

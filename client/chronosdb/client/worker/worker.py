@@ -12,6 +12,8 @@ from typing import Final, TypeVar
 import anyio
 
 from chronosdb.client.arguments import (
+    BUFFER_BYTES,
+    check_buffer_bytes,
     check_count,
     check_credits,
     check_mode,
@@ -71,6 +73,7 @@ class Worker:
         mode: str | None = None,
         start: Time = "earliest",
         credits: int | None = None,  # noqa: A002 - public API name
+        buffer_bytes: int = BUFFER_BYTES,
         max_lost_threads: int | None = None,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function to handle the events of `topic`.
@@ -93,6 +96,7 @@ class Worker:
                 mode and a new one is "shared".
             start: The position of a new group; see `Client.consume`.
             credits: The maximum number of events that are buffered or being handled.
+            buffer_bytes: The limit on the size of the events that are buffered from one node.
             max_lost_threads: How many replaced threads may still hang before the worker stops with
                 `WorkerStuck`. The default is the concurrency plus 16.
 
@@ -110,6 +114,7 @@ class Worker:
             raise InvalidArgument(f"rate must be more than 0 calls per second, not {rate!r}")
         if credits is not None and check_credits(credits) < concurrency:
             raise InvalidArgument(f"credits must be at least the concurrency, {concurrency}")
+        check_buffer_bytes(buffer_bytes)
         lost = concurrency + _SPARE_THREADS if max_lost_threads is None else max_lost_threads
         check_count("max_lost_threads", lost, 0, 2 * _MAX_CONCURRENCY)
         prefetch = min(_PREFETCH, math.ceil(rate or _PREFETCH))
@@ -132,6 +137,7 @@ class Worker:
                 start=start,
                 concurrency=concurrency,
                 credits=credits or concurrency + prefetch,
+                buffer_bytes=buffer_bytes,
                 timeout_s=timeout_s,
                 rate=rate,
                 max_lost_threads=lost,

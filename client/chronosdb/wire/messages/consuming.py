@@ -36,6 +36,11 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
 
     A `cooperative` client reports the events that its handlers start, and obeys `DeliverSuspects`
     and `Reclaim`. Events that only wait in its buffer use no delivery attempts.
+
+    Deliveries pause while `buffer_bytes` of their batches have not been given back by `Credit`. A
+    client that may stall, as under a C call that holds the GIL, keeps its connection and leases for
+    `stall_ms` of silence, provided that its host answers. 0 turns either off, and nodes below
+    feature level 2 ignore both.
     """
 
     subscription: SubscriptionId
@@ -46,6 +51,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     credits: Credits
     member: Annotated[str, Meta(max_length=MAX_MEMBER_CHARS)] = ""
     cooperative: bool = False
+    buffer_bytes: Count = 0
+    stall_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -61,6 +68,8 @@ class Credit(Message, frozen=True, array_like=True, tag=32):
 
     subscription: SubscriptionId
     credits: Credits
+    #: The size of the batches that have left the client's buffer.
+    nbytes: Count = 0
 
 
 class Recalled(Answer, frozen=True, array_like=True, tag=54):

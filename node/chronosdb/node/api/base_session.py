@@ -76,6 +76,19 @@ class BaseSession:
         if self._replays is not None:
             self._replays.wake()
 
+    def stall_limits(self) -> tuple[float, float] | None:
+        """Return the longest permitted stall and the shortest ack timeout, in seconds.
+
+        Only subscriptions that may stall and have received events count.
+        """
+        members = [
+            one for one in self._subscriptions.values() if one.stall_ms and one.ack_timeout_ms
+        ]
+        if not members:
+            return None
+        ack_timeout_ms = min(one.ack_timeout_ms for one in members)
+        return max(one.stall_ms for one in members) / 1000, ack_timeout_ms / 1000
+
     def close(self) -> None:
         """End all subscriptions and replays. Leased events become available to other consumers."""
         self.policy.close()

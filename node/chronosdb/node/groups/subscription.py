@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable
 
 from typing_extensions import override
 
 from chronosdb.node.partition.members import Member
 from chronosdb.node.partition.partition import Partition
-from chronosdb.wire.limits import MAX_CREDITS
+from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS
 from chronosdb.wire.messages import Closing, Deliver, Reclaim, Subscribe
 
 
@@ -38,6 +39,11 @@ class Subscription(Member):
         self.start = request.start
         #: How many events may still be sent. Invariant: 0 … MAX_CREDITS.
         self.credits = request.credits
+        #: How many bytes may still be sent. The last frame can overdraw it.
+        self._bytes = self._bytes_max = request.buffer_bytes or sys.maxsize
+        #: How long the client may stall, and the ack timeout of its latest delivery, if any.
+        self.stall_ms = request.stall_ms
+        self.ack_timeout_ms = 0
         self._send = send
         self._has_capacity = has_capacity
         #: Whether the member has joined its group.
@@ -52,7 +58,13 @@ class Subscription(Member):
     @override
     def capacity(self) -> int:
         """Return how many more events the consumer may be sent; 0 while its connection is full."""
-        return self.credits if self._has_capacity() else 0
+        return self.credits if self._bytes > 0 and self._has_capacity() else 0
+
+    @override
+    def begin_lease(self, ack_timeout_ms: int) -> int:
+        self.ack_timeout_ms = ack_timeout_ms
+        # A third of a lease can pass before the client renews it.
+        return max(ack_timeout_ms, min(self.stall_ms * 3 // 2, MAX_EXTEND_MS))
 
     @override
     def when_ready(self, wake: Callable[[], None]) -> None:
@@ -61,6 +73,7 @@ class Subscription(Member):
     @override
     def deliver(self, message: Deliver, count: int) -> None:
         self.credits -= count
+        self._bytes -= len(message.batch)
         self.idle = False
         self._send(message)
 
@@ -78,9 +91,10 @@ class Subscription(Member):
         self.joined = False
         self._send(Closing(reason))
 
-    def grant(self, more: int) -> None:
+    def grant(self, more: int, nbytes: int = 0) -> None:
         """Add flow-control credits, each allowing one more event, and resume deliveries."""
         self.credits = min(self.credits + more, MAX_CREDITS)
+        self._bytes = min(self._bytes + nbytes, self._bytes_max)
         self.wake()
 
     def recall(self, most: int) -> int:

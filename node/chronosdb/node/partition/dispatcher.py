@@ -660,7 +660,10 @@ class Dispatcher:
                 return True
             expiry = GroupFilter(group.name, log_ms, now_ms)
             limit = min(step, member.capacity())
-            grants = group.queue.take(member.id, limit, end, now_ms, buffered=member.cooperative)
+            lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
+            grants = group.queue.take(
+                member.id, limit, end, now_ms, buffered=member.cooperative, lease_ms=lease_ms
+            )
             upto = sum(grant.stop - grant.start for grant in grants)
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now_ms)
@@ -672,7 +675,7 @@ class Dispatcher:
                 subscription=member.subscription,
                 partition=self._partition,
                 sent_ms=now_ms,
-                lease_ms=group.queue.policy.ack_timeout_ms,
+                lease_ms=lease_ms,
                 since_ms=group.saved.since_ms,
                 expiry=expiry,
             )

@@ -31,6 +31,10 @@ class Member(Protocol):
         """Call `wake` once, when the member next gains capacity or becomes idle."""
         ...
 
+    def begin_lease(self, ack_timeout_ms: int) -> int:
+        """Return how long the leases of the next delivery last, given the group's ack timeout."""
+        return ack_timeout_ms
+
     def deliver(self, message: Deliver, count: int) -> None:
         """Send a frame of `count` events."""
         ...

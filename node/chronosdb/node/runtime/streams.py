@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import ipaddress
 import socket
+import struct
 from collections.abc import Callable
 from typing import TypeAlias, final
 
@@ -19,6 +20,9 @@ from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.poller import Poller, current_poller
 
 _READ_BYTES = 64 * 1024
+#: tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv in Linux's `struct tcp_info`.
+_TCP_INFO = struct.Struct("=2xBB52xI")
+_RECENT_ACK_MS = 500
 
 #: Handles received data, which is valid only during the call, and returns whether it wants more.
 Receiver: TypeAlias = Callable[[bytes | bytearray | memoryview], bool]
@@ -53,6 +57,10 @@ class Stream(trio.abc.HalfCloseableStream):
     def remote_host(self) -> str:
         """Return the IP address of the other side, or "" if it is unknown."""
         return ""
+
+    def host_answers(self) -> bool | None:
+        """Return whether the other side's kernel acknowledges what is sent; None if unknown."""
+        return None
 
     def certificate_name(self) -> str | None:
         """Return the name in the client's verified TLS certificate, once data has been read."""
@@ -92,6 +100,16 @@ class TcpStream(Stream):
             return str(self._socket.getpeername()[0])
         except OSError:
             return ""
+
+    @override
+    def host_answers(self) -> bool | None:
+        try:
+            info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            retransmits, probes, last_ack_ms = _TCP_INFO.unpack(info)
+        except (OSError, AttributeError, struct.error):
+            return None
+        # A receiver whose buffer is full gets window probes instead of data.
+        return bool((not retransmits and probes < 2) or last_ack_ms < _RECENT_ACK_MS)
 
     @override
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:

@@ -216,6 +216,10 @@ class AcceptedStream(Stream):
         return self._transport.remote_host()
 
     @override
+    def host_answers(self) -> bool | None:
+        return self._transport.host_answers()
+
+    @override
     def certificate_name(self) -> str | None:
         return None if self._stream is None else self._stream.certificate_name()
 

@@ -211,10 +211,10 @@ class SubscriptionOperations(BaseSession):
             member.wake()
 
     @operation(Action.CONSUME, on_session, m.Credit)
-    def grant_credits(self, subscription: int, credits: int) -> None:  # noqa: A002
+    def grant_credits(self, subscription: int, credits: int, nbytes: int = 0) -> None:  # noqa: A002
         """Let a subscription receive `credits` more events. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
-            member.grant(credits)
+            member.grant(credits, nbytes)
 
     @operation(Action.CONSUME, on_session, m.Recall)
     async def recall_credits(self, subscription: int, credits: int) -> int:  # noqa: A002

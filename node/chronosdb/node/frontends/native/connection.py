@@ -36,6 +36,8 @@ _PROGRESS_PING_S: Final = 1.0
 #: Keepalive pings come every 10 s. After this much silence, the node pings the client and pauses
 #: its deliveries: if the host is down, they would only use up delivery attempts.
 _PAUSE_AFTER_S: Final = 15.0
+#: The shortest wait for an answer from the host of a client that may stall.
+_PROBE_MIN_S: Final = 1.0
 _TIMED_OUT: Final = "connection timed out: the client stopped sending or reading"
 
 
@@ -185,21 +187,49 @@ class Connection:
 
         This is a separate task because a deadline on each read would cost more than most requests.
         """
-        while not reading.cancel_called:
-            until_s = self._deadline_s()
-            if trio.current_time() < until_s:
-                pause_at_s = until_s - self._pause_s
-                paused = trio.current_time() >= pause_at_s
-                if paused and self._requests.pinged:
-                    self._outbox.held = True
-                    self._send(m.Ping(0))
-                await trio.sleep_until(until_s if paused else pause_at_s)
-                # If the process was paused, let the reader see the data that arrived meanwhile.
-                # That takes one turn of the event loop to receive it, and one to handle it.
-                await trio.lowlevel.checkpoint()
-                await trio.lowlevel.checkpoint()
+        while True:
+            limits = self._requests.session.stall_limits()
+            if limits is None or (host_answers := self._stream.host_answers()) is None:
+                check_at_s = self._check_idle()
             else:
+                check_at_s = self._check_stalled(*limits, host_answers=host_answers)
+            if check_at_s is None:
                 reading.cancel()
+                return
+            await trio.sleep_until(check_at_s)
+            # If the process was paused, let the reader see the data that arrived meanwhile.
+            # That takes one turn of the event loop to receive it, and one to handle it.
+            await trio.lowlevel.checkpoint()
+            await trio.lowlevel.checkpoint()
+
+    def _check_idle(self) -> float | None:
+        """Return when to check again, or None if the client has been silent for too long."""
+        now_s, until_s = trio.current_time(), self._deadline_s()
+        if now_s < until_s - self._pause_s:
+            return until_s - self._pause_s
+        if now_s < until_s and self._requests.pinged:
+            self._probe()
+        return until_s if now_s < until_s else None
+
+    def _check_stalled(self, stall_s: float, ack_s: float, *, host_answers: bool) -> float | None:
+        """Check a client whose leases outlast a stall. Its host must still answer pings.
+
+        The events of a host that is down thus move after about one ack timeout, as others' do.
+        """
+        now_s, idle_s = trio.current_time(), self._options.idle_timeout_s
+        since_s = self._deadline_s() - idle_s
+        probe_s = min(max(ack_s / 2, _PROBE_MIN_S), _PAUSE_AFTER_S, idle_s / 2)
+        if now_s < since_s + probe_s:
+            return since_s + probe_s
+        if now_s >= since_s + max(stall_s, idle_s) or (self._outbox.held and not host_answers):
+            return None
+        self._probe()
+        return now_s + probe_s
+
+    def _probe(self) -> None:
+        """Ping a silent client, and pause its deliveries until it sends something."""
+        self._outbox.held = True
+        self._send(m.Ping(0))
 
     def _deadline_s(self) -> float:
         """Return the time at which a silent client is disconnected.

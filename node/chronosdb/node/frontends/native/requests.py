@@ -103,7 +103,7 @@ class Requests:
 
     def _credit(self, message: m.Credit) -> None:
         with suppress(AuthError):  # There is no response in which to report a denial.
-            self.session.grant_credits(message.subscription, message.credits)
+            self.session.grant_credits(message.subscription, message.credits, message.nbytes)
 
     def _idle(self, message: m.Idle) -> None:
         with suppress(AuthError):
