@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import re
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Final
 
 from chronosdb.sched.errors import RecurrenceError
@@ -57,6 +58,7 @@ _FIELDS: Final = (
 )
 
 
+@lru_cache(maxsize=4096)
 def standard_cron(expression: str) -> str:
     """Translate a crontab, Quartz, Spring or EventBridge expression into standard syntax.
 

@@ -17,7 +17,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -78,7 +78,7 @@ class Scheduler:
         self._metadata = metadata
         self._broker = broker
         self._leadership = leadership
-        #: Held during a round, and to begin a schedule change. Rounds and changes never overlap, so
+        #: Held during a round, which new changes wait for. Rounds and changes never overlap, so
         #: a change finds each event either stored, where it can be cancelled, or not published yet.
         self.changing = trio.Lock()
         #: The number of changes in progress. Those of different schedules share Raft commits.
@@ -125,7 +125,8 @@ class Scheduler:
         """
         await self._leadership.wait_exclusive()  # Before locking, so that rounds continue.
         async with self._names.exclusive(name):
-            async with self.changing:
+            # Taking a free lock would admit one change per turn of the event loop.
+            async with self.changing if self.changing.locked() else nullcontext():
                 self._changes += 1
             try:
                 await self._leadership.catch_up()

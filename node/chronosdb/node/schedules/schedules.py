@@ -48,6 +48,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
 
 _PAGE: Final = 100
+_RULES_MAX: Final = 4096
 #: Timeout for a change forwarded to the scheduler, which may have to wait out its grace period.
 _FORWARD_TIMEOUT_MS: Final = 9_000
 #: Maximum number of replaced generations tracked for cancellation.
@@ -87,6 +88,8 @@ class Schedules:
         #: Replaced generations with events still delayed by jitter; a pause or deletion cancels
         #: them.
         self._delayed = deque[tuple[ScheduleInfo, int]](maxlen=_REPLACED_MAX)
+        #: The next occurrence of the cron rules that were checked lately.
+        self._occurring: dict[m.Timetable, int] = {}
         #: The caller must run this alongside the broker.
         self.scheduler = Scheduler(env, metadata, broker, leadership, fanout)
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
@@ -213,12 +216,18 @@ class Schedules:
     async def _check_occurs(self, name: str, spec: m.ScheduleSpec) -> None:
         """Raise InvalidArgument if the schedule has no future occurrence."""
         now_ms = self._env.clock.now_ms()
+        if self._occurring.get(spec.timetable, 0) > now_ms:
+            return
         upcoming = rule_of(spec.timetable, now_ms).after(now_ms)
         # Use a thread: an hour that daylight saving always skips is searched in all future years.
-        if await self._env.threads.run(next, upcoming, None) is None:
+        if (first_ms := await self._env.threads.run(next, upcoming, None)) is None:
             raise InvalidArgument(
                 f"schedule {name!r} never occurs from now on: check its dates and end time"
             )
+        if len(self._occurring) >= _RULES_MAX:
+            self._occurring.clear()
+        if spec.timetable.cron is not None:  # An interval's occurrences depend on when it is put.
+            self._occurring[spec.timetable] = first_ms
 
     def check_max_delay(self, topic: str, max_delay_ms: int) -> None:
         """Raise InvalidArgument if a topic's new `max_delay_ms` is too low for its schedules."""
