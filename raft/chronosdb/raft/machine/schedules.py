@@ -6,8 +6,6 @@ defined or resumed it. It is never reused, so work from different generations ca
 
 from __future__ import annotations
 
-from dataclasses import fields, replace
-from operator import attrgetter
 from typing import Any, assert_never
 
 from chronosdb.raft import limits
@@ -28,8 +26,6 @@ from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.sorted_map import SortedMap
 from chronosdb.raft.machine.topics import too_many
 from chronosdb.raft.machine.view import ScheduleInfo
-
-_FIELDS = attrgetter(*(field.name for field in fields(ScheduleInfo)))
 
 
 class Schedules:
@@ -89,9 +85,9 @@ class Schedules:
         self._nbytes = grown
         info = ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms)
         if known is not None and known.topic == c.topic:
-            info = replace(info, run_id=known.run_id, run_partition=known.run_partition)
+            info = info._replace(run_id=known.run_id, run_partition=known.run_partition)
         held = known is not None and known.paused and not known.draft
-        self._keep(replace(info, draft=c.paused and not held and level >= FeatureLevel.V2))
+        self._keep(info._replace(draft=c.paused and not held and level >= FeatureLevel.V2))
         return Result(Status.OK, created=known is None, id=index)
 
     def _pause(self, c: PauseSchedule) -> Result:
@@ -99,7 +95,7 @@ class Schedules:
         if known is None:
             return _missing(c.name)
         if not known.paused or known.draft:
-            self._keep(replace(known, paused=True, draft=False))
+            self._keep(known._replace(paused=True, draft=False))
         return Result(Status.OK, id=known.generation)
 
     def _resume(self, c: ResumeSchedule, index: int) -> Result:
@@ -108,8 +104,8 @@ class Schedules:
             return _missing(c.name)
         if not known.paused:
             return Result(Status.OK, id=known.generation)
-        running = replace(known, paused=False, draft=False, owner="")
-        self._keep(replace(running, generation=index, done_ms=c.now_ms))
+        running = known._replace(paused=False, draft=False, owner="")
+        self._keep(running._replace(generation=index, done_ms=c.now_ms))
         return Result(Status.OK, id=index)
 
     def _start_owned(
@@ -121,7 +117,7 @@ class Schedules:
             self._put(c, index, level) if isinstance(c, PutSchedule) else self._resume(c, index)
         )
         if result.status is Status.OK and (known := self._schedules[c.name]).owner != c.owner:
-            self._keep(replace(known, owner=c.owner))
+            self._keep(known._replace(owner=c.owner))
         return result
 
     def _delete(self, c: DeleteSchedule) -> Result:
@@ -138,14 +134,14 @@ class Schedules:
             known = self._schedules.get(name)
             # Ignore progress that is outdated or belongs to another generation.
             if known and str(known.generation) == generation and done_ms > known.done_ms:
-                self._keep(replace(known, done_ms=done_ms))
+                self._keep(known._replace(done_ms=done_ms))
         return Result(Status.OK)
 
     def _record_runs(self, c: RecordRuns) -> Result:
         for run_id, partition in c.runs.items():
             known = self._schedules.get(run_id.partition("/")[0])
             if known and len(run_id) <= limits.SCHEDULE_EVENT_ID_CHARS_MAX:
-                self._keep(replace(known, run_id=run_id, run_partition=partition))
+                self._keep(known._replace(run_id=run_id, run_partition=partition))
         return Result(Status.OK)
 
     def _keep(self, schedule: ScheduleInfo) -> None:
@@ -154,7 +150,7 @@ class Schedules:
     def to_plain(self) -> list[Any]:
         """Serialize the schedules for a snapshot (FORMAT.md)."""
         return [
-            _FIELDS(s)[: 11 if s.run_id else 9 if s.draft else 8 if s.owner else 7]
+            s[: 11 if s.run_id else 9 if s.draft else 8 if s.owner else 7]
             for s in self._schedules.after()
         ]
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from typing import NamedTuple
 
 from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.settings import Settings
@@ -124,9 +125,8 @@ class NodeInfo:
         return self.state is NodeState.LEFT
 
 
-@dataclass(frozen=True, slots=True)
-class ScheduleInfo:
-    """A recurring schedule with an opaque definition."""
+class ScheduleInfo(NamedTuple):
+    """A recurring schedule with an opaque definition. The fields are in snapshot order."""
 
     name: str
     topic: str
