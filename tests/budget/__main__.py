@@ -7,7 +7,7 @@ from rich.console import Console
 from rich.progress import track
 from rich.table import Table
 
-from tests.budget.paths import PATHS, instructions
+from tests.budget.paths import NAMES, instructions
 from tests.budget.table import budgets, write
 
 
@@ -20,7 +20,7 @@ def main(make_budget: bool) -> None:
     known = budgets()
     table = Table("per event", "instructions", "budget", "by component")
     figures = {}
-    for name in track(list(PATHS), "counting"):
+    for name in track(NAMES, "counting"):
         figures[name] = parts = instructions(name)
         budget = sum(known.get(name, {}).values())
         by_part = ", ".join(f"{part} {value:,.1f}" for part, value in parts.items())

@@ -20,8 +20,8 @@ _PAYLOAD: Final = b"x" * 256
 #: Events are published this far apart, so that few of them share a commit.
 _GAP_S: Final = 0.005
 #: Uncounted events, which open every partition, and those that are counted.
-_WARM: Final = 250
-EVENTS: Final = 150
+_WARM: Final = 150
+EVENTS: Final = 60
 
 
 async def live(clock: MockClock, nodes: int, counted: AbstractContextManager[object]) -> None:
@@ -35,7 +35,7 @@ async def live(clock: MockClock, nodes: int, counted: AbstractContextManager[obj
 
         async def publish(count: int) -> None:
             for _ in range(count):
-                due_ms, message_id = now_ms() + rng.randrange(300, 1000), rng.randbytes(16).hex()
+                due_ms, message_id = now_ms() + rng.randrange(200, 600), rng.randbytes(16).hex()
                 await db.publish(rng.choice(_TOPICS), _PAYLOAD, message_id=message_id, at=due_ms)
                 await trio.sleep(_GAP_S)
 

@@ -13,6 +13,7 @@ from chronosdb.client import Client, Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.frames import frame
 from chronosdb.wire.single import encode_single
+from tests.budget import life
 from tests.budget.counting import Instructions
 from tests.support.in_process import Broker, broker
 from tests.support.raw_client import event as raw_event
@@ -43,7 +44,7 @@ async def _publish_one(node: Broker, db: Client) -> int:
 
 async def _prove_disk_fast(node: Broker, db: Client) -> int:
     """Commit often enough during the warm-up for the node to commit inline."""
-    return sum([await _publish_one(node, db) for _ in range(5)])
+    return sum([await _publish_one(node, db) for _ in range(10)])
 
 
 async def _publish_by_many(node: Broker, db: Client) -> int:
@@ -111,9 +112,21 @@ PATHS: Final[dict[str, HotPath]] = {
 }
 
 
+#: The whole life of one event among 48 partitions, by the number of nodes.
+LIVES: Final = {
+    "publish, fire, deliver and ack among 48 partitions, one node": 1,
+    "the same on three nodes": 3,
+}
+NAMES: Final = [*PATHS, *LIVES]
+
+
 def instructions(name: str) -> dict[str, float]:
     """Return a hot path's instructions per event, by component."""
     clock = MockClock(autojump_threshold=0)
+    if name in LIVES:
+        counted = Instructions()
+        trio.run(life.live, clock, LIVES[name], counted, clock=clock)
+        return {part: count / life.EVENTS for part, count in counted.by_part().items()}
     return trio.run(_count, clock, PATHS[name], clock=clock)
 
 

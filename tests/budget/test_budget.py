@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.budget.counting import Instructions
-from tests.budget.paths import PATHS, instructions
+from tests.budget.paths import NAMES, instructions
 from tests.budget.table import TOLERANCE, as_table, budgets, documented
 
 pinned = pytest.mark.skipif(
@@ -18,7 +18,7 @@ pinned = pytest.mark.skipif(
 
 @pinned
 @pytest.mark.slow
-@pytest.mark.parametrize("name", PATHS)
+@pytest.mark.parametrize("name", NAMES)
 def test_a_hot_path_stays_within_its_budget(name: str) -> None:
     """A much lower count also fails, because a stale budget would hide later regressions."""
     spent, budget = sum(instructions(name).values()), sum(budgets()[name].values())
@@ -27,7 +27,7 @@ def test_a_hot_path_stays_within_its_budget(name: str) -> None:
 
 
 def test_the_document_shows_the_budgets() -> None:
-    assert list(budgets()) == list(PATHS)
+    assert list(budgets()) == NAMES
     assert documented() == as_table(budgets())
 
 

@@ -287,6 +287,8 @@ class EventBatch:
     def ids(self) -> list[bytes]:
         """Return all message ids."""
         ids = bytes(self.blob[self._ids_at : self._bodies_at])
+        if self.count == 1:
+            return [ids]
         if self._id_size:
             return list(struct.unpack(f"{self._id_size}s" * self.count, ids))
         base = self._ids_at

@@ -196,7 +196,7 @@ class Journal:
                 self._disk.fsync_dir(self._directory)
 
     def _add(self, log: Log, lsn: int, raw: bytes, committed_lsn: int) -> None:
-        name = layout.base_name(log.directory).encode()
+        name = log.name
         head = ENTRY.pack(log.last_base_lsn, lsn, committed_lsn, len(raw), len(name))
         self._room -= len(head) + len(name) + len(raw) + (0 if self._ends else HEADER_BYTES)
         self._buffers += (head, name, raw)

@@ -136,7 +136,7 @@ class OsDisk:
         return f"{stat.st_ino}:{generation or stat.st_ctime_ns}"
 
     def listdir(self, path: str) -> list[str]:
-        return sorted(entry.name for entry in Path(path).iterdir())
+        return sorted(os.listdir(path))  # noqa: PTH208 - five times faster
 
     def mkdir(self, path: str) -> None:
         """Create missing directories outermost first, syncing each before the next."""

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from chronosdb.wal import layout
 from chronosdb.wal.errors import UnreadableRecord
 from chronosdb.wal.segment import SegmentInfo
 
@@ -22,6 +23,8 @@ class ReadableLog:
         self._reader = reader
         self.disk = reader.disk
         self.directory = reader.directory
+        self.name = layout.base_name(reader.directory).encode()
+        """The last component of the directory's path."""
         self.options = reader.options
 
     @property

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Final
 
 import trio
@@ -20,11 +21,17 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import TopicInfo
+from chronosdb.wal import DiskFull
 from chronosdb.wire.errors import ChronosError, Overloaded
 
 logger = logging.getLogger(__name__)
 
 _CONCURRENT_OPENS: Final = 4
+#: Opening a partition takes some milliseconds, which the first subscription to a topic this wide
+#: would notice. Its creation opens them instead, for this long and up to this total.
+_WIDE_PARTITIONS: Final = 16
+_OPEN_AHEAD_S: Final = 2.0
+_OPEN_AHEAD_MAX: Final = 2048
 
 
 class StandalonePartitions(PartitionManager):
@@ -114,7 +121,13 @@ class StandalonePartitions(PartitionManager):
 
     @override
     async def created(self, info: TopicInfo) -> None:
-        """Do nothing when a topic is created: its partitions open on first use."""
+        """Open a wide topic's partitions, as far as that is quick. The rest open on first use."""
+        until_s = trio.current_time() + _OPEN_AHEAD_S
+        with suppress(Overloaded, DiskFull):
+            for index in self.unopened(info) if info.partitions >= _WIDE_PARTITIONS else ():
+                if trio.current_time() >= until_s or len(self._partitions) >= _OPEN_AHEAD_MAX:
+                    break
+                await self.ensure_open(info, [index])
 
     @override
     async def deleted(self, info: TopicInfo) -> None:

@@ -116,9 +116,12 @@ class _Group:
 
     def next_member(self) -> Member | None:
         """Pick the next member with free capacity, round robin. Idle members go first."""
-        if self.former and any(self.queue.in_flight(one.id) for one in self.former):
-            return None
-        self.former.clear()
+        if self.former:
+            if any(self.queue.in_flight(one.id) for one in self.former):
+                return None
+            self.former.clear()
+        if len(self.members) == 1:
+            return self.members[0] if self.members[0].capacity() > 0 else None
         for only_idle in (True, False):
             for _ in range(len(self.members)):
                 self.turn = (self.turn + 1) % len(self.members)
@@ -556,7 +559,9 @@ class Dispatcher:
     def _serve(self, group: _Group, now_ms: int) -> bool:
         """Expire a group's leases and send its events. Return True if more could be sent."""
         queue = group.queue
-        if failures := queue.expire(now_ms, self._env.random.random()):
+        due_ms = queue.next_event_ms()
+        if due_ms is not None and due_ms <= now_ms:
+            failures = queue.expire(now_ms, self._env.random.random())
             self._failed(group.name, failures, "ack timeout", _ignore)
         if self._deliver(group, now_ms):
             return True

@@ -216,10 +216,7 @@ class Partition:
         if nbytes > self._max_batch_bytes:
             raise self._too_large(nbytes)
 
-        def on_outcome(placement: Placement | ChronosError) -> None:
-            self._counters.record_outcome(placement)
-            outcome(placement)
-
+        on_outcome = partial(self._published, outcome)
         try:
             wanted = self._acks if acks is None else Acks(acks)
             self.committer.submit(
@@ -241,12 +238,12 @@ class Partition:
         if (nbytes := len(effects.batch.blob) + 128) > self._max_batch_bytes:  # With its receipts.
             raise self._too_large(nbytes)
 
-        def counted(placement: Placement | ChronosError) -> None:
-            self._counters.record_outcome(placement)
-            outcome(placement)
-
-        acks = max(self._acks, Acks.QUORUM)
+        acks, counted = max(self._acks, Acks.QUORUM), partial(self._published, outcome)
         self.committer.submit(ProduceProposal(effects, sequenced, counted, acks))
+
+    def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:
+        self._counters.record_outcome(placement)
+        outcome(placement)
 
     def _too_large(self, nbytes: int) -> InvalidArgument:
         return InvalidArgument(

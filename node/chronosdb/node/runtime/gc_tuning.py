@@ -10,8 +10,9 @@ import ctypes
 import gc
 from typing import Final
 
-#: Allocations per young collection, then younger collections per older one.
-_THRESHOLDS: Final = (10_000, 20, 20)
+#: Allocations per young collection, then younger collections per older one. Cached records
+#: survive, so the first two numbers set the usual pause: a few milliseconds.
+_THRESHOLDS: Final = (1000, 2, 1500)
 #: The parameter number in glibc's malloc.h.
 _M_ARENA_MAX: Final = -8
 

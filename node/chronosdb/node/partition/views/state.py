@@ -48,6 +48,8 @@ _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
 _EVENT_KINDS: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
+#: Looking up an enum member is slow before Python 3.12.
+_CARRY: Final = Kind.CARRY
 _SAVE_EVERY: Final = 16 * 1024 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
 _VIEWS_VERSION: Final = 12
@@ -186,9 +188,9 @@ class PartitionState:
             self.epoch = record.epoch
             self.epochs.note(record.epoch, record.lsn)
         self._apply_body(record, value, ids)
-        if record.offsets or record.kind == Kind.CARRY:
-            self.index.grow(record.next_lsn)
         self.applied_lsn = record.next_lsn
+        if record.offsets or record.kind == _CARRY:
+            self.index.grow(self.applied_lsn)
         self.applied_ms = record.ts_ms
         self._applied_offset = record.offset + record.offsets
 

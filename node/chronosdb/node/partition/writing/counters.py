@@ -32,6 +32,7 @@ DURATION_S: Final = (
     *(0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1),
     *(0.25, 0.5, 1.0, 2.5, 5.0, 10.0),
 )
+_COUNTED_BY_HEADER: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _REASONS: Final = {int(reason): reason for reason in SettleReason}
 GROUP_BYTES: Final = tuple(4**n for n in range(4, 13))
 
@@ -78,11 +79,13 @@ class Counters:
 
     def committed(self, record: Record) -> None:
         """Count the events of a committed record."""
+        self.published += record.offsets
+        self.fired += record.positions
+        if record.kind not in _COUNTED_BY_HEADER:
+            self._count_body(record)
+
+    def _count_body(self, record: Record) -> None:
         match record.kind:
-            case Kind.PUBLISH:
-                self.published += record.offsets
-            case Kind.FIRE:
-                self.fired += record.positions
             case Kind.SETTLE:
                 settle = records.read_settle(record)
                 runs = memoryview(settle.runs).cast("q")
@@ -97,7 +100,7 @@ class Counters:
                 self.rescheduled += records.read_due(record).size
             case Kind.ATOMIC:
                 for part in records.parts(record):
-                    self.committed(part)
+                    self._count_body(part)
 
     def record_outcome(self, outcome: Placement | ChronosError) -> None:
         """Count the duplicates or the error in a publish result."""

@@ -16,9 +16,12 @@ logger = logging.getLogger(__name__)
 _SLOW_S: Final = 1.0
 #: The minimum time between two warnings about slow fsyncs.
 _WARN_INTERVAL_S: Final = 60.0
-#: The disk is fast while the moving average of its fsync times is below this.
+#: The disk is fast while about a fifth of its fsyncs take less than this. A thread's other readings
+#: mostly measure its wait for the interpreter.
 _FAST_S: Final = 0.001
-_WEIGHT: Final = 1 / 16
+#: The steps by which an estimate of that quantile follows the readings.
+_UP: Final = 1 / 64
+_DOWN: Final = 1 / 16
 #: After one fsync this slow, the disk does not count as fast for `_DISTRUST_S`.
 _STALL_S: Final = 0.1
 _DISTRUST_S: Final = 60.0
@@ -33,7 +36,7 @@ class DiskMonitor:
         #: How long the last fsync took, until that is counted.
         self._took_s: float | None = None
         #: Starts high, so that the disk has to prove fast in about a dozen fsyncs.
-        self._average_s = 2 * _FAST_S
+        self._typical_s = 2 * _FAST_S
         self._stalled_s = -inf
         #: When a slow fsync was last logged.
         self._warned_s = -inf
@@ -41,7 +44,7 @@ class DiskMonitor:
 
     def is_fast(self) -> bool:
         """Tell whether an fsync is expected to take less time than two thread switches."""
-        return self._average_s < _FAST_S and trio.current_time() >= self._stalled_s + _DISTRUST_S
+        return self._typical_s < _FAST_S and trio.current_time() >= self._stalled_s + _DISTRUST_S
 
     def sync(self, sync: Callable[[], None], monotonic_s: Callable[[], float]) -> None:
         """Call `sync`, time it with `monotonic_s`, and warn if it was slow. Any thread."""
@@ -49,7 +52,8 @@ class DiskMonitor:
         sync()
         now_s = monotonic_s()
         self._took_s = took_s = now_s - began_s
-        self._average_s += (took_s - self._average_s) * _WEIGHT
+        self._typical_s *= 1 + _UP if took_s > self._typical_s else 1 - _DOWN
+        self._typical_s = min(max(self._typical_s, _FAST_S / 2), 2 * _FAST_S)
         if took_s > _STALL_S:
             self._stalled_s = now_s
         if took_s > _SLOW_S and now_s - self._warned_s >= _WARN_INTERVAL_S:

@@ -40,6 +40,8 @@ class ProposalQueue:
 
     def take(self) -> list[Proposal]:
         """Dequeue the requests for the next group commit. One marked `exclusive` is taken alone."""
+        if len(self._queue) <= 1:
+            return self.take_all()
         group: list[Proposal] = []
         nbytes = 0
         while self._queue and len(group) < self._group_proposals and nbytes < self._group_bytes:

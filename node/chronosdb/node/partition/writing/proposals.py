@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress, count
+from operator import attrgetter
 from typing import Final, cast
 
 import numpy as np
@@ -33,6 +34,9 @@ _OVERHEAD: Final = 128
 _JOINED_RUNS: Final = 4096
 #: Bytes of conflicting ids listed in an error. As text they may be three times as long.
 _NAMED_BYTES: Final = 16 * 1024
+
+_events_of: Final = attrgetter("events")
+_id_of: Final = attrgetter("message_id")
 
 #: Receives the error, or None once the write is durable.
 Outcome = Callable[[ChronosError | None], None]
@@ -90,8 +94,8 @@ class PublishProposal:
         Return None if an id is not new. After that or an error nothing is staged, and the requests
         must be decided one by one, because their outcomes may differ.
         """
-        events = cast("list[SingleEvent]", [single.events for single in singles])
-        ids, start = [event.message_id for event in events], staging.next_offset
+        events = cast("list[SingleEvent]", list(map(_events_of, singles)))
+        ids, start = list(map(_id_of, events)), staging.next_offset
         offsets = dict(zip(ids, count(start)))
         if len(offsets) < len(ids) or staging.find(ids) is not None:
             return None
