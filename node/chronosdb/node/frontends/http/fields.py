@@ -51,6 +51,8 @@ _EVENTS: Final = {
     "results": "One result per event.",
     "schedule_ts": "The due time, in epoch ms.",
     "state": "Whether the event still waits, has come due, or was cancelled.",
+    "Published.schedule_ts": "The due time in epoch ms, which is the time of the request if none"
+    " was given. Null for a duplicate, which keeps the original's.",
     "Published.state": "The state of the original if this is a duplicate, or else null.",
 }
 _SELECTIONS: Final = {
@@ -131,6 +133,7 @@ _SCHEDULES: Final = {
     "runs": "The number of upcoming occurrences to return.",
     "schedules": "The schedules.",
     "start_ms": "When the schedule starts, in epoch ms.",
+    "Schedule.warning": "Why the schedule may not run at the local times that it suggests.",
     "tz": "The IANA time zone of the cron expression.",
 }
 _CLUSTER: Final = {

@@ -33,7 +33,7 @@ from chronosdb.wire.errors import (
     InvalidArgument,
     NotFound,
 )
-from chronosdb.wire.zones import zone_name
+from chronosdb.wire.zones import interval_warning, zone_name
 
 routes: Final = Routes("Schedules")
 
@@ -95,6 +95,7 @@ class Schedule(Content):
     put_ts: int
     next_ts: int | None
     next_runs: list[int]
+    warning: str | None
     expires_after_ms: int | None
     overlap: str
 
@@ -204,6 +205,7 @@ async def _shown(
         put_ts=schedule.put_ms,
         next_ts=schedule.next_ms,
         next_runs=runs,
+        warning=interval_warning(spec.timetable.every_ms, spec.timetable.tz, call.now_ms()),
         expires_after_ms=spec.expires_after_ms,
         overlap="skip" if spec.skip_overlap else "allow",
     )
