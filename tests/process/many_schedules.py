@@ -7,6 +7,7 @@ python -m tests.process.many_schedules [COUNT]
 
 from __future__ import annotations
 
+import argparse
 import datetime as dt
 import sys
 import tempfile
@@ -86,6 +87,8 @@ async def run(directory: Path, count: int) -> bool:
 
 if __name__ == "__main__":
     sys.stdout.reconfigure(line_buffering=True)  # type: ignore[union-attr]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("count", type=int, nargs="?", default=100_000)
     with tempfile.TemporaryDirectory() as folder:
-        passed = trio.run(run, Path(folder), int(sys.argv[1]) if sys.argv[1:] else 100_000)
+        passed = trio.run(run, Path(folder), parser.parse_args().count)
     sys.exit(not passed)
