@@ -114,7 +114,7 @@ class Client:
         min_insync: int | None = None,
         acks: str | None = None,
         retention: Duration | None = None,
-        **settings: int,
+        **settings: int | str,
     ) -> TopicInfo:
         """Create a topic, or return it if it exists with the same partitions and settings.
 
@@ -149,7 +149,7 @@ class Client:
         acks: str | None = None,
         retention: Duration | None = None,
         reset: Iterable[str] = (),
-        **settings: int,
+        **settings: int | str,
     ) -> TopicInfo:
         """Change settings of a live topic, keeping its events, its groups and its other settings.
 

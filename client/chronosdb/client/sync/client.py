@@ -237,7 +237,7 @@ class SyncClient(SyncWrapper[Client]):
         min_insync: int | None = None,
         acks: str | None = None,
         retention: Duration | None = None,
-        **settings: int,
+        **settings: int | str,
     ) -> TopicInfo:
         """Create a topic unless an identical one exists; see `Client.create_topic`."""
         # Not wrapped with `blocking`, because `**settings` could collide with `self`.
@@ -260,7 +260,7 @@ class SyncClient(SyncWrapper[Client]):
         acks: str | None = None,
         retention: Duration | None = None,
         reset: Iterable[str] = (),
-        **settings: int,
+        **settings: int | str,
     ) -> TopicInfo:
         """Change the settings of a live topic; see `Client.update_topic`."""
         update = partial(
