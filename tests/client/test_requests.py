@@ -92,7 +92,7 @@ async def test_bad_topic_arguments_are_refused_before_anything_is_sent() -> None
             db.create_topic("a", replication=0),
             db.create_topic("a", min_insync=8),
             db.create_topic("a", acks="most"),
-            db.create_topic("a", retention_ms="5"),  # type: ignore[arg-type]
+            db.create_topic("a", retention_ms="soon"),  # type: ignore[arg-type]
             db.topic(""),
         ):
             with pytest.raises(InvalidArgument):
