@@ -4,14 +4,14 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, overload
 
 from chronosdb.raft.consensus.membership import Membership
 from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry
-from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile, decode_snapshot
+from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile, decode_snapshot, encode_in_steps
 from chronosdb.raft.errors import BadMessageError, StorageCorruptError
 from chronosdb.raft.limits import SNAPSHOT_BYTES_MAX
 from chronosdb.raft.machine.state import ClusterState
@@ -21,6 +21,7 @@ _log = logging.getLogger(__name__)
 
 #: pysyncobj.config.SERIALIZER_STATE
 NOT_SERIALIZING = 0
+SERIALIZING = 1
 SERIALIZED = 2
 
 _CHUNK_BYTES = 256 * 1024
@@ -106,6 +107,8 @@ class SnapshotFacade:
         self._membership = membership
         self._has_capacity = has_capacity
         self._saved_at: int | None = None
+        #: The remaining steps of the snapshot that is being encoded.
+        self._steps: Iterator[bytes | None] | None = None
         #: Per follower: the snapshot being sent and the next position.
         self._outgoing: dict[str, tuple[memoryview, int]] = {}
         self._incoming: bytearray | None = None
@@ -116,11 +119,21 @@ class SnapshotFacade:
         # Ignore the library's voter set, which may come from an entry after `newest`.
         _, newest, older, _ = data
         voters = self._membership.as_of(newest[1]).names
-        state = self._state.to_plain()
-        self._snapshots.save(Snapshot(state, Entry(*newest), Entry(*older), voters))
+        state = self._state.to_plain(lazy=True)
+        self._steps = encode_in_steps(Snapshot(state, Entry(*newest), Entry(*older), voters))
         self._saved_at = entry_id
+        self._step()
+
+    def _step(self) -> None:
+        """Continue the snapshot. Encoding a large one at once would cost the node its lease."""
+        if self._steps is not None and (image := next(self._steps)) is not None:
+            self._steps = None
+            self._snapshots.install(image)
 
     def checkSerializing(self) -> tuple[int, int | None]:
+        self._step()
+        if self._steps is not None:
+            return SERIALIZING, None
         saved_at, self._saved_at = self._saved_at, None
         return (NOT_SERIALIZING if saved_at is None else SERIALIZED), saved_at
 
@@ -180,6 +193,8 @@ class SnapshotFacade:
             return False
         if self._is_outdated(snapshot):
             return False
+        if self._steps is not None:  # This node's own snapshot would be older.
+            self._steps = self._saved_at = None
         self._snapshots.install(image)
         return True
 

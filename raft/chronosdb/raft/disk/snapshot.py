@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 import msgpack
@@ -15,6 +17,8 @@ from chronosdb.raft.limits import SNAPSHOT_BYTES_MAX
 
 MAGIC = b"CHRONSNP"
 VERSION = 1
+#: A few milliseconds of encoding.
+_STEP_ROWS = 2_000
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,11 +37,32 @@ class Snapshot:
 
 def encode_snapshot(snapshot: Snapshot) -> bytes:
     """Encode a snapshot file."""
+    return next(image for image in encode_in_steps(snapshot) if image is not None)
+
+
+def encode_in_steps(snapshot: Snapshot) -> Iterator[bytes | None]:
+    """Yield None after each bounded step of encoding a snapshot file, and then the file.
+
+    A part of the state may be an iterator, which is encoded as an array.
+    """
     assert snapshot.newest.idx == snapshot.older.idx + 1, snapshot
-    plain = [snapshot.state, snapshot.newest, snapshot.older, snapshot.voters]
-    image = seal(MAGIC, VERSION, msgpack.packb(plain))
+    packer = msgpack.Packer()
+    pieces = [packer.pack_array_header(4), packer.pack_array_header(len(snapshot.state))]
+    for part in snapshot.state:
+        if not isinstance(part, Iterator):
+            pieces.append(packer.pack(part))
+            continue
+        header, count = len(pieces), 0
+        while rows := list(islice(part, _STEP_ROWS)):
+            pieces.append(b"".join(map(packer.pack, rows)))
+            count += len(rows)
+            if len(rows) == _STEP_ROWS:
+                yield None
+        pieces.insert(header, packer.pack_array_header(count))
+    pieces += map(packer.pack, (snapshot.newest, snapshot.older, snapshot.voters))
+    image = seal(MAGIC, VERSION, b"".join(pieces))
     assert len(image) <= SNAPSHOT_BYTES_MAX, len(image)
-    return image
+    yield image
 
 
 def decode_snapshot(image: bytes, path: str) -> Snapshot:
@@ -74,5 +99,5 @@ class SnapshotFile:
         self._storage.write_file_atomic(self.path, encode_snapshot(snapshot))
 
     def install(self, image: bytes) -> None:
-        """Replace the stored snapshot with a verified image from the leader."""
+        """Replace the stored snapshot with an image that was encoded here, or verified."""
         self._storage.write_file_atomic(self.path, image)

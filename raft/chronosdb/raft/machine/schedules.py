@@ -6,6 +6,7 @@ defined or resumed it. It is never reused, so work from different generations ca
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, assert_never
 
 from chronosdb.raft import limits
@@ -149,10 +150,14 @@ class Schedules:
 
     def to_plain(self) -> list[Any]:
         """Serialize the schedules for a snapshot (FORMAT.md)."""
-        return [
+        return list(self.rows())
+
+    def rows(self) -> Iterator[tuple[Any, ...]]:
+        """Iterate over the snapshot rows of the current schedules, whatever changes meanwhile."""
+        return (
             s[: 11 if s.run_id else 9 if s.draft else 8 if s.owner else 7]
             for s in self._schedules.after()
-        ]
+        )
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Schedules:

@@ -239,8 +239,8 @@ class ClusterState:
             return missing_topic(c.topic)
         return self._schedules.apply(c, self._index, int(self._settings.get(LEVEL_SETTING, 0)))
 
-    def to_plain(self) -> list[Any]:
-        """Serialize the whole state for a snapshot (FORMAT.md)."""
+    def to_plain(self, *, lazy: bool = False) -> list[Any]:
+        """Serialize the whole state for a snapshot (FORMAT.md); `lazy` defers the schedules."""
         return [
             _IMAGE_VERSION,
             self.clock_ms,
@@ -250,7 +250,7 @@ class ClusterState:
             self._topics.to_plain(),
             self._groups.to_plain(),
             self._sessions.to_plain(),
-            self._schedules.to_plain(),
+            self._schedules.rows() if lazy else self._schedules.to_plain(),
             [self._voters.index, self._voters.names],
             dict(self._settings),
             # Omitted when empty, so that an upgrade can be rolled back until it is finalized.
