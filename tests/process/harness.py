@@ -19,6 +19,7 @@ from chronosdb.node.commands.demo.audit import Evidence, gather, read_histories
 from chronosdb.node.commands.demo.ledger import Ledger
 from chronosdb.node.commands.demo.node_process import NodeDied, NodeProcess, NodeStuck
 from chronosdb.wal import DataDir, OsDisk
+from tests.support import partition_log
 
 __all__ = [
     "GROUP",
@@ -124,6 +125,11 @@ def evidence(node: NodeProcess) -> Evidence:
 def log_files(node: NodeProcess) -> list[Path]:
     """Return the segment files of every partition, oldest first."""
     return sorted(node.data_dir.glob("partitions/*/*.log"))
+
+
+def empty_journal(node: NodeProcess) -> None:
+    """Replay a killed node's journal, so that its log files are the only copy of their records."""
+    partition_log.empty_journal(OsDisk(), str(node.data_dir))
 
 
 async def http_get(address: str, path: str) -> tuple[int, str]:

@@ -14,6 +14,7 @@ from tests.process.cluster_nodes import Cluster
 from tests.process.harness import (
     TOPIC,
     consume_all,
+    empty_journal,
     events,
     log_files,
     now_ms,
@@ -40,6 +41,7 @@ async def test_corrupt_records_are_repaired_from_other_replicas(tmp_path: Path) 
         [leader] = await cluster.leaders(TOPIC)
         await cluster.kill(leader)
         node = cluster[leader].process
+        empty_journal(node)
         [segment] = log_files(node)
         content = bytearray(segment.read_bytes())
         for n in (3, 4):

@@ -10,11 +10,13 @@ import pytest
 from chronosdb.node.commands.demo.ledger import Ledger
 from tests.process.conftest import StartNode
 from tests.process.harness import (
+    TOPIC,
     NodeDied,
     NodeProcess,
     chronos,
     client,
     consume_all,
+    empty_journal,
     events,
     evidence,
     log_files,
@@ -30,6 +32,7 @@ async def filled(start_node: StartNode) -> tuple[NodeProcess, Ledger, Path]:
         for n in range(4):
             await publish(db, tally, events(10, now_ms(), f"batch-{n}"))
     await node.kill()
+    empty_journal(node)
     [segment] = log_files(node)
     return node, tally, segment
 
@@ -98,3 +101,27 @@ async def test_a_missing_segment_prevents_startup(start_node: StartNode) -> None
     assert refused.value.node_code == 1
     assert "Traceback" not in str(refused.value)
     assert str(segment.parent) in str(refused.value)
+
+
+@pytest.mark.slow
+async def test_a_corrupt_journal_stops_the_start_until_the_loss_is_accepted(
+    start_node: StartNode,
+) -> None:
+    node, before = await start_node(), Ledger()
+    async with client(node) as db:
+        for n in range(3):
+            await publish(db, before, events(10, now_ms(), f"batch-{n}"))
+        await publish(db, Ledger(), events(10, now_ms(), "lost"))
+    await node.kill()
+    [segment] = (node.data_dir / "journal").glob("*.log")
+    flip(segment, segment.read_bytes().index(b"lost"))
+    with pytest.raises(NodeDied) as refused:
+        await node.start()
+    assert "Traceback" not in str(refused.value)
+    assert f"chronos log replay {node.data_dir} --accept-loss" in str(refused.value)
+
+    assert (await chronos("log", "replay", str(node.data_dir), "--accept-loss")).code == 0
+    await node.start()
+    async with client(node) as db:
+        stored = [event.message_id async for event in db.replay(TOPIC, by="offset")]
+    assert stored == list(before.expected)

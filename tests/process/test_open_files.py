@@ -1,20 +1,20 @@
-"""A node raises its open file limit and uses few descriptors per partition."""
+"""A node raises its open file limit and serves more partitions than it has descriptors."""
 
 from __future__ import annotations
 
 import resource
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
+from bench.keys import key_of
+from chronosdb.client import Event
 from tests.process.conftest import StartNode
 from tests.process.harness import client
 
 LIMIT = 64
-#: Allowance for the view store, metadata, listeners and pipes.
-FILES_OF_A_NODE = 40
 
 
 @contextmanager
@@ -30,10 +30,6 @@ def few_files() -> Iterator[None]:
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def open_files(pid: int) -> int:
-    return len(list(Path(f"/proc/{pid}/fd").iterdir()))
-
-
 async def test_a_node_raises_its_open_file_limit(start_node: StartNode) -> None:
     with few_files():
         node = await start_node()
@@ -42,15 +38,25 @@ async def test_a_node_raises_its_open_file_limit(start_node: StartNode) -> None:
         assert not (await db.publish("wide", b"x")).duplicate
 
 
-async def test_an_idle_partition_has_one_file_open(start_node: StartNode) -> None:
-    """After recovery, each log is open for writing only."""
+async def test_more_partitions_than_descriptors_are_served(start_node: StartNode) -> None:
+    """All are written, replayed from the journal after a kill, read and acked."""
+    partitions, limit = 150, 128
     node = await start_node()
+    resource.prlimit(node.pid, resource.RLIMIT_NOFILE, (limit, limit))
+    keys = [key_of(partition, partitions) for partition in range(partitions)]
     async with client(node) as db:
-        await db.create_topic("wide", 2 * LIMIT)
-        for n in range(2 * LIMIT):
-            await db.publish("wide", b"x", key=b"%d" % n)
+        await db.create_topic("wide", partitions)
+        for _ in range(2):
+            await db.publish_many("wide", [Event(payload=b"x", key=key) for key in keys])
     await node.kill()
+    node.wrapper += ("prlimit", f"--nofile={limit}")
     await node.start()
-    async with client(node) as db:
-        assert (await db.topic("wide")).partitions == 2 * LIMIT
-    assert open_files(node.pid) < 2 * LIMIT + FILES_OF_A_NODE
+    delivered: Counter[int] = Counter()
+    async with client(node) as db, db.consume("wide", group="g", start="earliest") as consumer:
+        async for event in consumer:
+            await event.ack()
+            delivered[event.partition] += 1
+            if delivered.total() == 2 * partitions:
+                break
+    assert delivered == dict.fromkeys(range(partitions), 2)
+    assert await node.stop() == 0

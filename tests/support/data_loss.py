@@ -2,18 +2,40 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from typing import Final
+
 from chronosdb.raft.disk import record
 from chronosdb.testing.machine import DATA_DIR, Machine
 from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.wal import layout
+from chronosdb.wal import DataDir, layout
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 
+COMMIT_JOURNAL: Final = DataDir(DATA_DIR).journal
 
-def truncate_logs(disk: MemoryDisk, share: float) -> None:
-    """Keep only this share of the records' bytes in the newest segment of each log."""
-    newest = {layout.parent(path): path for path in disk.files() if path.endswith(".log")}
+
+def segment_files(disk: MemoryDisk, directory: str) -> list[str]:
+    """Return the paths of the segments below a directory, sorted."""
+    return [p for p in disk.files() if p.startswith(f"{directory}/") and p.endswith(".log")]
+
+
+def truncate_logs(disk: MemoryDisk, share: float, directory: str = DATA_DIR) -> None:
+    """Keep only this share of the records in each log's newest segment, and the commit journal's."""
+    newest = {layout.parent(path): path for path in segment_files(disk, directory)}
     for path in newest.values():
         _truncate(disk, path, SEGMENT_HEADER_BYTES, share)
+
+
+def corrupt_commit_journal(
+    disk: MemoryDisk, share: float, damage: Callable[[str, int], None]
+) -> None:
+    """Call `damage`, such as `disk.flip_bit`, for a byte this far into the commit journal."""
+    used = {p: len(disk.read_file(p).rstrip(b"\0")) for p in segment_files(disk, COMMIT_JOURNAL)}
+    position = int(share * sum(used.values()))
+    for path, size in used.items():
+        if 0 <= position < size:
+            damage(path, position)
+        position -= size
 
 
 def truncate_journal(disk: MemoryDisk, share: float) -> None:
@@ -54,7 +76,7 @@ class FileCopy(Snapshot):
     def restore(self) -> None:
         disk = self._machine.disk
         capacity, disk.capacity = disk.capacity, 1 << 40
-        _remove(disk, self._directory)
+        remove(disk, self._directory)
         for path in self._disk.files():
             if path.startswith(f"{self._directory}/"):
                 disk.mkdir(layout.parent(path))
@@ -64,11 +86,12 @@ class FileCopy(Snapshot):
             self._restore_views()
 
 
-def _remove(disk: MemoryDisk, path: str) -> None:
+def remove(disk: MemoryDisk, path: str) -> None:
+    """Delete a file or a directory tree, if it exists."""
     if path in disk.files():
         disk.unlink(path)
     elif disk.exists(path):
         for name in disk.listdir(path):
-            _remove(disk, layout.join(path, name))
+            remove(disk, layout.join(path, name))
         disk.fsync_dir(path)
         disk.rmdir(path)

@@ -1,8 +1,9 @@
-"""`chronos log verify` and `chronos log dump` on real files."""
+"""`chronos log verify`, `dump` and `replay` on real files."""
 
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -11,6 +12,8 @@ import pytest
 
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
+from chronosdb.node.integrity.journal import JournalKeeper
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import remove_partition
 from chronosdb.node.partition.stored import records
@@ -229,3 +232,76 @@ def test_verify_skips_lost_and_found_but_no_other_unreadable_folder(
 
     monkeypatch.setattr(OsDisk, "listdir", denied)
     assert run(["log", "verify", str(tmp_path)]) is code
+
+
+@pytest.fixture
+def killed(tmp_path: Path) -> Path:
+    """Create a data directory with a log whose three records are only in the journal."""
+    disk, data_dir = OsDisk(), DataDir(str(tmp_path))
+    keeper = JournalKeeper(disk, data_dir, Watermarks(disk, data_dir.watermarks))
+    journal = keeper.create(LogOptions(disk_reserve_bytes=0, disk_floor_bytes=0))
+    journal.reserve()
+    log = Log.open(disk, data_dir.partition("1-0"), LogOptions(), log_id=LOG_ID)
+    log.reserve(1000, emergency=True)
+    for n in range(3):
+        batch = EventBatch(encode_batch([Row(b"id-%d" % n, 1000, b"", b"", b"payload-%d" % n)]))
+        journal.append(log, [records.publish(batch, 500, 1)], 0)
+        journal.commit()
+    return tmp_path
+
+
+def files(directory: Path) -> dict[Path, bytes]:
+    return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
+
+
+def test_verify_and_dump_see_the_journal_and_change_nothing(killed: Path, printed: Read) -> None:
+    before = files(killed)
+    assert run(["log", "verify", str(killed), "--json"]) == Exit.OK
+    assert [report["records"] for report in printed()] == [3]
+    assert run(["log", "dump", str(killed), "--json"]) == Exit.OK
+    assert [record["offset"] for record in printed()] == [0, 1, 2]
+    assert files(killed) == before
+
+
+@pytest.mark.parametrize("lose", [damage, shutil.rmtree])
+def test_a_damaged_journal_fails_verify_and_is_named_by_dump(
+    killed: Path, capsys: pytest.CaptureFixture[str], lose: Callable[[Path], None]
+) -> None:
+    lose(killed / "journal")
+    assert run(["log", "verify", str(killed)]) == Exit.ERROR
+    out, err = capsys.readouterr()
+    assert "DAMAGED" not in out
+    assert f"the journal in {killed}/journal is damaged" in err
+    assert run(["log", "dump", str(killed)]) == Exit.OK
+    assert "may lack their last records" in capsys.readouterr().err
+
+
+def test_replay_moves_the_journal_into_the_logs(killed: Path, printed: Read) -> None:
+    assert run(["log", "replay", str(killed), "--json"]) == Exit.OK
+    assert printed() == [{"directory": str(killed), "logs": 1}]
+    assert not (killed / "journal").exists()
+    assert run(["log", "dump", str(killed), "--json"]) == Exit.OK
+    assert len(printed()) == 3
+
+
+def test_replay_gives_up_records_only_when_told_to(
+    killed: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    damage(killed / "journal")
+    assert run(["log", "replay", str(killed)]) == Exit.ERROR
+    assert "--accept-loss" in capsys.readouterr().err
+    assert run(["log", "replay", str(killed), "--accept-loss"]) == Exit.OK
+    assert "may be lost" in capsys.readouterr().err
+    assert run(["log", "verify", str(killed)]) == Exit.OK
+
+
+def test_replay_refuses_the_directory_of_a_running_node(
+    killed: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    lock = OsDisk().lock(DataDir(str(killed)).lock)
+    try:
+        assert run(["log", "replay", str(killed)]) == Exit.ERROR
+    finally:
+        lock.release()
+    assert "in use" in capsys.readouterr().err
+    assert (killed / "journal").exists()

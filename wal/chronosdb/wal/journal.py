@@ -87,8 +87,9 @@ class Journal:
 
     @property
     def nbytes(self) -> int:
-        """The size of the journal's records."""
-        return 0 if self._log is None else self._log.end_lsn - self._log.start_lsn
+        """The size of the journal's records. Any thread may read it."""
+        log = self._log
+        return 0 if log is None else log.end_lsn - log.start_lsn
 
     @property
     def is_low(self) -> bool:

@@ -21,7 +21,7 @@ from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 from chronosdb.wal.segment_reader import Gap, SegmentReader
 
 if TYPE_CHECKING:
-    from collections.abc import Iterator
+    from collections.abc import Callable, Iterator, Sequence
 
     from chronosdb.wal.disk import Disk, File
     from chronosdb.wal.record import Record
@@ -143,20 +143,23 @@ def _replay_log(disk: Disk, directory: str, writes: list[Write], *, careful: boo
         path = layout.segment_path(directory, base_lsn)
         if disk.exists(path):
             with closing(disk.open(path, create=False)) as file:
-                own = (write for write in writes if write.base_lsn == base_lsn)
-                is_whole = all(_write(file, write, careful=careful) for write in own)
+                is_whole = _write_all(file, base_lsn, writes, careful=careful)
                 file.fdatasync()
             if not is_whole:
                 return False
     return True
 
 
-def _write(file: File, write: Write, *, careful: bool) -> bool:
-    pos = file_position(write.base_lsn, write.lsn)
+def _write_all(file: File, base_lsn: int, writes: list[Write], *, careful: bool) -> bool:
+    """Write one segment's share of `writes`. Stop and return False at one that cannot be written."""
+    valid_lsn = base_lsn
     try:
-        if careful and not _fits(file, write, pos):
-            return False
-        file.pwrite([bytes(write.data)], pos)
+        for write in writes:
+            if write.base_lsn == base_lsn:
+                if careful and not _fits(file, write, valid_lsn):
+                    return False
+                file.pwrite([bytes(write.data)], file_position(base_lsn, write.lsn))
+                valid_lsn = write.lsn + len(write.data)
     except OSError as error:
         if error.errno != errno.EIO:
             raise
@@ -164,18 +167,18 @@ def _write(file: File, write: Write, *, careful: bool) -> bool:
     return True
 
 
-def _fits(file: File, write: Write, pos: int) -> bool:
+def _fits(file: File, write: Write, valid_lsn: int) -> bool:
     """Tell whether entries of a damaged journal follow valid records and replace only zeros.
 
-    Earlier entries may be missing, and the journal may be an outdated copy.
+    Earlier entries may be missing, and the journal may be an outdated copy. The segment is known to
+    be valid below `valid_lsn`.
     """
-    old = int.from_bytes(file.pread(len(write.data), pos), "little")
-    if old & ~int.from_bytes(write.data, "little"):
+    old = file.pread(len(write.data), file_position(write.base_lsn, write.lsn))
+    if int.from_bytes(old, "little") & ~int.from_bytes(write.data, "little"):
         return False
+    reader = SegmentReader(file.pread, write.base_lsn)
     try:
-        for _ in SegmentReader(file.pread, write.base_lsn).scan(
-            write.base_lsn, write.lsn, _OPTIONS.scan_bytes
-        ):
+        for _ in reader.scan(valid_lsn, write.lsn, _OPTIONS.scan_bytes):
             pass
     except CorruptRecord:
         return False
@@ -201,60 +204,75 @@ def _remove_directory(disk: Disk, directory: str) -> None:
         disk.fsync_dir(layout.parent(directory))
 
 
-def with_journal(disk: Disk) -> Disk:
+def read_live(
+    disk: Disk, data_dir: DataDir, bounds: Callable[[], tuple[int, int]] = lambda: (0, 0)
+) -> JournalContent:
+    """Read a journal whose node may be running, and may delete segments meanwhile.
+
+    `bounds` returns the present `start_lsn` and `synced_lsn` for `read_journal`.
+    """
+    for _ in range(3):
+        try:
+            if not (content := read_journal(disk, data_dir.journal, *bounds())).damage:
+                return content
+        except FileNotFoundError:
+            continue
+    return read_journal(disk, data_dir.journal, *bounds())
+
+
+def with_journal(disk: Disk, read: Callable[[Disk, DataDir], JournalContent] = read_live) -> Disk:
     """Return a view of `disk` in which segments opened for reading include their journal entries.
 
     Tools read the logs of a killed or running node through it, without changing a file. Each
-    journal is read once.
+    journal is read once, with `read`.
     """
-    return disk if isinstance(disk, _JournalView) else cast("Disk", _JournalView(disk))
+    return disk if isinstance(disk, _JournalView) else cast("Disk", _JournalView(disk, read))
 
 
 @final
 class _JournalView:
-    def __init__(self, disk: Disk) -> None:
+    def __init__(self, disk: Disk, read: Callable[[Disk, DataDir], JournalContent]) -> None:
         self._disk = disk
+        self._read = read
         self._journals: dict[str, JournalContent] = {}
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._disk, name)
 
     def open(self, path: str, create: bool, *, writable: bool = True) -> File:
-        writes = [] if writable else self._writes(path)
-        file = self._disk.open(path, create=create, writable=writable)
-        return cast("File", _PatchedFile(file, writes)) if writes else file
-
-    def _writes(self, path: str) -> list[Write]:
         log, base_lsn = layout.parent(abspath(path)), layout.segment_base(layout.base_name(path))
-        data_dir, name = DataDir(layout.parent(layout.parent(log))), layout.base_name(log)
-        if base_lsn is None or layout.base_name(layout.parent(log)) != "partitions":
-            return []
+        data_dir = _data_dir_of(log)
+        if writable or base_lsn is None or data_dir is None:
+            return self._disk.open(path, create=create, writable=writable)
         if data_dir.path not in self._journals:
-            self._journals[data_dir.path] = _read_live(self._disk, data_dir.journal)
-        writes = self._journals[data_dir.path].writes.get(name, ())
-        return [write for write in writes if write.base_lsn == base_lsn]
+            self._journals[data_dir.path] = self._read(self._disk, data_dir)
+        content = self._journals[data_dir.path]
+        file = self._disk.open(path, create=create, writable=False)
+        if writes := content.writes.get(layout.base_name(log)):
+            file = cast("File", _PatchedFile(file))
+            _write_all(file, base_lsn, writes, careful=bool(content.damage))
+        return file
 
 
-def _read_live(disk: Disk, directory: str) -> JournalContent:
-    """Read a journal whose node may be running, and may delete segments meanwhile."""
-    for _ in range(3):
-        try:
-            if not (content := read_journal(disk, directory)).damage:
-                return content
-        except FileNotFoundError:
-            continue
-    return read_journal(disk, directory)
+def _data_dir_of(log_directory: str) -> DataDir | None:
+    """Return the data directory whose journal may have entries for a log, if there is one."""
+    partitions = layout.parent(log_directory)
+    data_dir = DataDir(layout.parent(partitions))
+    return data_dir if data_dir.partitions == partitions else None
 
 
 @final
 class _PatchedFile:
-    """A segment file for reading, as it would be after a replay."""
+    """A segment file whose writes stay in memory."""
 
-    def __init__(self, file: File, writes: list[Write]) -> None:
+    def __init__(self, file: File) -> None:
         self._file = file
-        self._patches = [(file_position(w.base_lsn, w.lsn), w.data) for w in writes]
+        self._patches: list[tuple[int, bytes]] = []
         self.is_scarce = file.is_scarce
         self.close = file.close
+
+    def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
+        self._patches.append((pos, b"".join(buffers)))
 
     def pread(self, n: int, pos: int) -> bytes:
         data = bytearray(self._file.pread(n, pos))
@@ -266,4 +284,4 @@ class _PatchedFile:
         return bytes(data)
 
     def size(self) -> int:
-        return max(self._file.size(), *(at + len(patch) for at, patch in self._patches))
+        return max([self._file.size(), *(at + len(patch) for at, patch in self._patches)])

@@ -384,7 +384,8 @@ class ClusterMode:
 def _note_loss(fences: Fences, logs: Collection[str], why: str) -> None:
     logger.warning(
         "the journal cannot be replayed in full (%s); %d replicas may have lost records, and do"
-        " not count in elections until they have caught up",
+        " not count in elections until they have caught up. A partition without another replica"
+        " needs `chronos cluster transfer NODE --topic T --partition P --unclean`",
         why,
         len(logs),
     )

@@ -18,7 +18,7 @@ from chronosdb.node.datadir.bootstrap_record import BootstrapRecord, read_bootst
 from chronosdb.node.datadir.identity import read_identity
 from chronosdb.node.datadir.markers import RECOVERING, RESTORING
 from chronosdb.node.datadir.worker_identity import has_workers_identity, is_worker
-from chronosdb.node.integrity.journal import JournalKeeper
+from chronosdb.node.integrity.journal import JournalKeeper, inspect_journal
 from chronosdb.node.integrity.quarantine import Manifest, quarantine
 from chronosdb.node.integrity.watermarks import Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
@@ -30,7 +30,6 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, NodeInfo, NodeState, TopicInfo
 from chronosdb.raft.offline import install_view, read_view
 from chronosdb.wal import DataDir, Disk, Log, LogMissing, LogOptions, WalError, with_journal
-from chronosdb.wal.journal_replay import read_journal
 from chronosdb.wal.layout import join
 
 
@@ -161,17 +160,13 @@ class _Inspector:
     """Checks how complete each replica is on the node from which a cluster is recovered."""
 
     def __init__(self, disk: Disk, data_dir: DataDir, node_id: str) -> None:
-        self._disk = with_journal(disk)
+        self._journal = inspect_journal(disk, data_dir)
+        self._disk = with_journal(disk, lambda _disk, _data_dir: self._journal)
         self._data_dir = data_dir
         self._node_id = node_id
         self._fences = Fences(disk, _fences_path(data_dir))
         path = data_dir.watermarks
         self._watermarks = Watermarks(disk, path) if disk.exists(path) else None
-        self._journal_damage = (
-            read_journal(disk, data_dir.journal)
-            if self._watermarks is None
-            else JournalKeeper(disk, data_dir, self._watermarks).read()
-        ).damage
 
     def inspect(self, topic: TopicInfo, index: int) -> Survivor:
         """Describe the local replica of a partition; raises BackupError if its log is corrupt."""
@@ -198,7 +193,7 @@ class _Inspector:
     def _condition(self, topic: TopicInfo, partition: PartitionId, end_lsn: int) -> Condition:
         marks, trust = self._watermarks, self._fences.trust(partition.directory)
         synced_lsn = 0 if marks is None else marks.cell(partition.log_id, Mark.SYNCED_LSN).value
-        if trust is Trust.INCOMPLETE or end_lsn < synced_lsn or self._journal_damage:
+        if trust is Trust.INCOMPLETE or end_lsn < synced_lsn or self._journal.damage:
             return Condition.INCOMPLETE
         if trust is Trust.UNVERIFIED or self._node_id not in topic.isrs[partition.partition]:
             return Condition.OUT_OF_SYNC

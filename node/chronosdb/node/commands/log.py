@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator
+from collections.abc import Callable, Collection, Iterator
 from dataclasses import asdict
 from functools import partial
 from itertools import islice
-from pathlib import Path
 from typing import Any, Final
 
 import click
@@ -16,7 +15,7 @@ from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted, json_line
 from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time
 from chronosdb.node.datadir.bootstrap import bootstrap_record_path
-from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
+from chronosdb.node.integrity.journal import JournalKeeper, inspect_journal, refuse_loss
 from chronosdb.node.integrity.quarantine import (
     ASIDE,
     TAIL,
@@ -44,6 +43,7 @@ from chronosdb.wal import (
     verify,
     with_journal,
 )
+from chronosdb.wal.journal_replay import JournalContent
 
 #: Maximum depth of a log in a data directory: [worker-<n>/]partitions/<topic id>-<partition>.
 _DEPTH_MAX: Final = 3
@@ -64,10 +64,11 @@ def log() -> None:
 def verify_logs(app: App, directory: str) -> None:
     """Check every byte of the logs under DIR for corruption.
 
-    Exits with code 1 if a log is corrupt. If the node is running, a write in progress may be
-    reported as torn bytes.
+    Exits with code 1 if a log or the commit journal is damaged. If the node is running, a write in
+    progress may be reported as torn bytes.
     """
-    disk = with_journal(OsDisk())
+    damaged_journals: list[str] = []
+    disk = _journaled_disk(damaged_journals.append)
     logs = _logs_or_fail(disk, directory)
     sizes = {path: _log_bytes(disk, path) for path in logs}
     reports: list[VerifyReport] = []
@@ -77,21 +78,15 @@ def verify_logs(app: App, directory: str) -> None:
             if report is not None:
                 reports.append(report)
             advance(sizes[path], path)
-    for path in _journals_of(disk, logs):
-        if (report := _verify(disk, path)) is not None and not report.ok:
-            logs.append(path)
-            reports.append(report)
     for report in reports:
         if app.json:
             app.output.json({**asdict(report), "ok": report.ok})
         else:
             app.output.text(str(report).splitlines())
     corrupt = sum(not report.ok for report in reports)
-    if corrupt:
-        raise Failure(
-            f"corruption in {corrupt} of {counted(len(logs), 'log')}; restore from a replica or"
-            " backup"
-        )
+    problems = [f"corruption in {corrupt} of {counted(len(logs), 'log')}"] if corrupt else []
+    if problems := problems + damaged_journals:
+        raise Failure(f"{'; '.join(problems)}; restore from a replica or backup")
 
 
 @log.command()
@@ -108,7 +103,7 @@ def dump(
     app: App, directory: str, from_offset: int | None, limit: int | None, *, payload: bool
 ) -> None:
     """Print the records of the log in DIR, one per line."""
-    disk = with_journal(OsDisk())
+    disk = _journaled_disk(app.output.note)
     path = _one_log(disk, directory)
     as_line = json_line if app.json else _as_text
     try:
@@ -134,7 +129,7 @@ def republish(app: App, directory: str, topic: str | None) -> None:
     and reschedules are reapplied. It is safe to rerun after an interruption. Exits with code 1 if
     the cluster rejects an event.
     """
-    disk = with_journal(OsDisk())
+    disk = _journaled_disk(app.output.note)
     chosen = _to_republish(disk, directory, topic)
     if not chosen and not app.json:
         app.output.text([f"no quarantined log in {directory} awaits republishing"])
@@ -180,12 +175,16 @@ def replay(app: App, directory: str, *, accept_loss: bool) -> None:
     """Move the journal of a stopped standalone node into its logs.
 
     A node does this when it starts, but refuses to if its journal is damaged. With --accept-loss,
-    events and acks of the last minute before the crash may be gone. A cluster node needs no such
-    command: it restores its replicas from the other nodes.
+    events and acks of the last minute before the crash may be gone. A cluster node or worker starts
+    anyway and restores its replicas from the others. A partition without another replica then waits
+    for `chronos cluster transfer --unclean`.
     """
     disk, data_dir = OsDisk(), DataDir(directory)
     if not disk.exists(data_dir.partitions) or disk.exists(bootstrap_record_path(data_dir)):
-        raise Failure(f"{directory} is not the data directory of a standalone node")
+        raise Failure(
+            f"{directory} is not the data directory of a standalone node without workers; other"
+            " nodes replay even a damaged journal when they start"
+        )
 
     def note_loss(_logs: Collection[str], why: str) -> None:
         app.output.note(f"acknowledged records may be lost: {why}")
@@ -254,9 +253,19 @@ def find_live_logs(disk: Disk, directory: str) -> list[str]:
     return [path for path, name in names.items() if ASIDE not in name and TAIL not in name]
 
 
-def _journals_of(disk: Disk, logs: list[str]) -> list[str]:
-    data_dirs = dict.fromkeys(str(Path(path).absolute().parent.parent) for path in logs)
-    return list(filter(disk.exists, (DataDir(path).journal for path in data_dirs)))
+def _journaled_disk(on_damage: Callable[[str], None]) -> Disk:
+    """Return a disk whose logs include their journal's records; report each damaged journal."""
+
+    def read(disk: Disk, data_dir: DataDir) -> JournalContent:
+        content = inspect_journal(disk, data_dir)
+        if content.damage:
+            on_damage(
+                f"the journal in {data_dir.journal} is damaged ({content.damage}), so the logs may"
+                " lack their last records"
+            )
+        return content
+
+    return with_journal(OsDisk(), read)
 
 
 def _logs_or_fail(disk: Disk, directory: str) -> list[str]:

@@ -9,10 +9,16 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection
 
-from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks
+from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks, read_node_marks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.wal import DataDir, Disk, Journal, LogOptions, WalError
-from chronosdb.wal.journal_replay import JournalContent, read_journal, remove_journal, replay
+from chronosdb.wal.journal_replay import (
+    JournalContent,
+    read_journal,
+    read_live,
+    remove_journal,
+    replay,
+)
 
 logger = logging.getLogger(__name__)
 
@@ -33,6 +39,16 @@ def refuse_loss(data_dir: DataDir, _logs: Collection[str], why: str) -> None:
     )
 
 
+def inspect_journal(disk: Disk, data_dir: DataDir) -> JournalContent:
+    """Return a journal's entries, and whether any are missing. The node may be running."""
+
+    def bounds() -> tuple[int, int]:
+        marks = read_node_marks(disk, data_dir.watermarks)
+        return marks.get(Mark.JOURNAL_START, 0), marks.get(Mark.JOURNAL_SYNCED, 0)
+
+    return read_live(disk, data_dir, bounds)
+
+
 class JournalKeeper:
     """Replays, creates and deletes the journal of one data directory. Does blocking I/O."""
 
@@ -43,18 +59,14 @@ class JournalKeeper:
         self._start = watermarks.cell(NODE, Mark.JOURNAL_START)
         self._synced = watermarks.cell(NODE, Mark.JOURNAL_SYNCED)
 
-    def read(self, *, sync: bool = False) -> JournalContent:
-        """Return the journal's entries, and whether any are missing."""
-        start, synced = self._start.value, self._synced.value
-        return read_journal(self._disk, self._data_dir.journal, start, synced, sync=sync)
-
     def replay(self, on_loss: OnLoss) -> int:
         """Write the journal's entries to their logs and delete it; return the number of logs.
 
         Raises:
             LogFailed: the disk failed. The journal is intact.
         """
-        content = self.read(sync=True)
+        start, synced = self._start.value, self._synced.value
+        content = read_journal(self._disk, self._data_dir.journal, start, synced, sync=True)
         if content.damage:
             names = self._disk.listdir(self._data_dir.partitions)
             on_loss([name for name in names if PartitionId.of_directory(name)], content.damage)

@@ -10,7 +10,7 @@ lowered durably *before* its log is truncated on purpose.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from enum import IntEnum
 from functools import partial
@@ -74,11 +74,9 @@ class Watermarks:
         self.is_dirty = False
         data = disk.read_file(path)
         self._end = len(data) - len(data) % _CELL_BYTES
-        for position in range(0, self._end, _CELL_BYTES):
-            log_id, kind, value = _CELL.unpack_from(data, position)
-            is_valid = data.startswith(_encode(log_id, kind, value), position)
-            if is_valid and (log_id, kind) not in self._cells:
-                self._cells[log_id, kind] = Cell(self, (log_id, kind), position, value)
+        for position, key, value in _decode(data):
+            if key is not None and key not in self._cells:
+                self._cells[key] = Cell(self, key, position, value)
             else:
                 self._free.append(position)
 
@@ -175,6 +173,20 @@ class LogWatermarks:
         if beyond:
             self._epoch.set(0)
             self._file.sync()
+
+
+def read_node_marks(disk: Disk, path: str) -> dict[int, int]:
+    """Return the watermarks of the whole node by kind, without creating or changing the file."""
+    cells = reversed(list(_decode(disk.read_file(path) if disk.exists(path) else b"")))
+    return {key[1]: value for _, key, value in cells if key is not None and key[0] == NODE}
+
+
+def _decode(data: bytes) -> Iterator[tuple[int, tuple[bytes, int] | None, int]]:
+    """Yield each cell's position, key and value. The key of an invalid cell is None."""
+    for position in range(0, len(data) - _CELL_BYTES + 1, _CELL_BYTES):
+        log_id, kind, value = _CELL.unpack_from(data, position)
+        is_valid = data.startswith(_encode(log_id, kind, value), position)
+        yield position, (log_id, kind) if is_valid else None, value
 
 
 def _encode(log_id: bytes, kind: int, value: int) -> bytes:

@@ -304,6 +304,7 @@ class Follower:
         log = self._opened.log
         if item.lsn < log.end_lsn:
             await self._save_tail(item.lsn)
+            await self._env.threads.run(log.sync)  # A later sync would raise the watermarks again.
             await self._env.threads.run(self._watermarks.lower, item.lsn)
             logger.info(
                 "partition %s: truncating the log from lsn %d to %d to match the leader of epoch"

@@ -59,6 +59,8 @@ class CommitLoop:
         self._staged: list[tuple[trio.Lock, Work]] = []
         #: The logs with entries in the journal's last segment.
         self._unflushed: dict[Log, trio.Lock] = {}
+        #: The logs with entries in its earlier segments. Each stays here until it is synced.
+        self._flushing: dict[Log, trio.Lock] = {}
         self._has_entries = Signal()
         self._must_trim = Signal()
         #: Whether the journal is to be deleted, and so must take no entries.
@@ -193,7 +195,8 @@ class CommitLoop:
         """Sync the logs and delete the whole journal. Writes go to their logs meanwhile."""
         if (journal := self._journal) is not None:
             self._is_cramped = True
-            await self._flush(await self._between_turns(self._take_unflushed))
+            await self._between_turns(self._begin_flush)
+            await self._flush()
             await self._between_turns(partial(self._threads.run, journal.clear))
             self._is_cramped = False
             self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
@@ -203,31 +206,34 @@ class CommitLoop:
         journal = self._journal
         assert journal is not None
 
-        async def seal() -> tuple[Point, dict[Log, trio.Lock]] | None:
+        async def seal() -> Point | None:
             with suppress(DiskFull):
-                return await self._threads.run(journal.seal), await self._take_unflushed()
+                start = await self._threads.run(journal.seal)
+                await self._begin_flush()
+                return start
             return None
 
-        async def drop() -> None:
-            with suppress(DiskFull):  # The next trim deletes these segments too.
+        async def drop(start: Point) -> bool:
+            with suppress(DiskFull):
                 await self._threads.run(journal.drop_before, start)
-
-        if (sealed := await self._between_turns(seal)) is None:
+                return True
             return False
-        start, logs = sealed
-        await self._flush(logs)
-        await self._between_turns(drop)
-        return True
 
-    async def _take_unflushed(self) -> dict[Log, trio.Lock]:
-        logs, self._unflushed = self._unflushed, {}
-        return logs
+        if (start := await self._between_turns(seal)) is None:
+            return False
+        await self._flush()
+        return await self._between_turns(partial(drop, start))
 
-    async def _flush(self, logs: dict[Log, trio.Lock]) -> None:
+    async def _begin_flush(self) -> None:
+        self._flushing |= self._unflushed
+        self._unflushed = {}
+
+    async def _flush(self) -> None:
         """Sync logs one at a time, so that only one partition at a time waits for its fsync."""
-        for log, lock in logs.items():
+        for log, lock in list(self._flushing.items()):
             async with lock:
                 await self._threads.run(log.flush)
+            del self._flushing[log]
 
     async def _between_turns(self, work: Callable[[], Awaitable[T]]) -> T:
         """Run `work` in the loop's task, while nothing is staged. The caller holds `_trimming`."""

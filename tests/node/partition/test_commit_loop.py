@@ -1,0 +1,143 @@
+"""What partitions share in the commit loop: fsyncs, commits and turns."""
+
+from array import array
+
+import trio
+
+from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
+from chronosdb.node.partition.writing.counters import DiskCounters
+from chronosdb.wal import Draft, Journal, Log, LogOptions
+from chronosdb.wal.journal import ENTRY_BYTES_MAX
+from chronosdb.wire import messages as m
+from tests.support.in_process import broker, topic_broker
+from tests.support.raw_client import event
+
+
+def fsyncs(node):
+    """Count the fsyncs since the last call."""
+    count = node.disk.calls.count("fdatasync")
+    node.disk.calls.clear()
+    return count
+
+
+async def publish_to_all(client, partitions, name):
+    sent = [await client.publish_later(event(name), partition=n) for n in range(partitions)]
+    for request in sent:
+        await client.reply(request)
+
+
+async def delivered(node, client):
+    """Return a delivery of a partition that has begun to use the journal."""
+    await client.subscribe()
+    for name in "abc":
+        await client.publish(event(name))
+    last = (await client.events(3))[-1]
+    fsyncs(node)
+    return last
+
+
+async def post_background_ack(client, one):
+    runs, request = array("q", (one.position, one.position + 1)), client.number()
+    await client.post(
+        m.Ack(request, one.subscription, 0, memoryview(runs.tobytes()), background=True)
+    )
+    return request
+
+
+async def test_partitions_share_an_fsync(clock):
+    async with topic_broker(clock, partitions=24) as (node, client):
+        await publish_to_all(client, 24, "allocates space")
+        node.threads.delay_s = lambda: 0.001
+        fsyncs(node)
+        await publish_to_all(client, 24, "shared")
+        assert fsyncs(node) <= 2
+
+
+async def test_a_large_write_holds_up_no_other_partition(clock):
+    async with topic_broker(clock, partitions=2) as (node, client):
+        await publish_to_all(client, 2, "allocates space")
+        lock = node.node.mode.partition_manager.open_partitions()[0].log_lock
+        async with lock:
+            large = await client.publish_later(event("large", payload=bytes(ENTRY_BYTES_MAX)))
+            with trio.fail_after(0.001):
+                await client.publish(event("small"), partition=1)
+        await client.reply(large)
+
+
+async def test_an_awaited_ack_is_committed_at_once(clock):
+    async with topic_broker(clock) as (node, client):
+        one = await delivered(node, client)
+        with trio.fail_after(0.001):
+            await client.ack(one)
+        assert fsyncs(node) == 1
+
+
+async def test_a_background_ack_shares_the_next_commit(clock):
+    async with topic_broker(clock) as (node, client):
+        request = await post_background_ack(client, await delivered(node, client))
+        await node.wait(20)
+        with trio.fail_after(0.001):
+            await client.publish(event("next"))
+            await client.reply(request)
+        assert fsyncs(node) == 1
+
+
+async def test_a_background_ack_is_committed_alone_within_75_ms(clock):
+    async with topic_broker(clock) as (node, client):
+        request = await post_background_ack(client, await delivered(node, client))
+        with trio.fail_after(0.076):
+            await client.reply(request)
+        assert fsyncs(node) == 1
+
+
+async def test_groups_without_members_are_not_visited(clock, monkeypatch):
+    visited = set()
+    serve = Dispatcher._serve
+
+    def noted(self, group, now_ms):
+        visited.add(group.name)
+        return serve(self, group, now_ms)
+
+    monkeypatch.setattr(Dispatcher, "_serve", noted)
+    async with topic_broker(clock) as (node, client):
+        await client.unsubscribe(await client.subscribe("abandoned"))
+        await client.subscribe("live")
+        await node.wait(100)
+        visited.clear()
+        await client.publish(event("a"))
+        await client.ack(await client.next_event())
+        assert visited == {"live"}
+        await client.subscribe("abandoned")
+        assert (await client.next_event()).message_id == "a"
+
+
+async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock):
+    """A shutdown timeout cancels `close`, and the loop lives on for a moment."""
+    async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
+        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), trio.Lock()
+        log.reserve(1000)
+        flushed_at_removal = []
+        journal = Journal(
+            node.disk,
+            "/journal",
+            LogOptions(),
+            0,
+            on_synced=lambda _: None,
+            remove=lambda _: flushed_at_removal.append(log.flushed_lsn),
+        )
+        journal.reserve()
+        loop = CommitLoop(node.environment(), DiskCounters())
+        loop.use(journal, lambda: True, may_block=False)
+        nursery.start_soon(loop.run)
+        loop.writers.soon(lambda: loop.accepts(log, lock, 100))
+        await node.wait(1)
+        loop.writers.soon(lambda: loop.append(log, lock, [Draft(1, 0, [b"x"])], 0, lambda: None))
+        await node.wait(1)
+        async with lock:
+            with trio.move_on_after(1):
+                async with trio.open_nursery() as closing:
+                    closing.start_soon(loop.close)
+        await node.wait(60_000)
+        assert flushed_at_removal == [log.end_lsn]
+        nursery.cancel_scope.cancel()

@@ -1,0 +1,60 @@
+"""Of two in-sync followers, one gets its records later, unless a commit depends on it."""
+
+from __future__ import annotations
+
+import trio
+from trio.testing import MockClock
+
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.writing.acks import Acks
+from chronosdb.node.partition.writing.proposals import Placement
+from tests.node.replication.cluster import World, publish, world
+
+
+async def _quiet_leader(w: World) -> Partition:
+    leader = await w.leader()
+    await publish(leader, "allocates space")
+    await trio.sleep(1)
+    return leader
+
+
+async def _publish_ms(leader: Partition, name: str, acks: Acks | None = None) -> float:
+    began_s = trio.current_time()
+    assert isinstance(await publish(leader, name, acks=acks), Placement)
+    return (trio.current_time() - began_s) * 1000
+
+
+async def test_the_spare_follower_gets_records_within_20_ms(autojump_clock: MockClock) -> None:
+    async with world(autojump_clock, "a", "b", "c") as w:
+        assert await _publish_ms(await _quiet_leader(w), "one") < 1
+        await trio.sleep(0.01)
+        assert w["c"].log().end_lsn < w["b"].log().end_lsn == w["a"].log().end_lsn
+        await trio.sleep(0.012)
+        assert w["c"].records() == w["a"].records()
+
+
+async def test_acks_all_waits_for_no_spare_follower(autojump_clock: MockClock) -> None:
+    async with world(autojump_clock, "a", "b", "c") as w:
+        assert await _publish_ms(await _quiet_leader(w), "one", Acks.ALL) < 1
+        assert w["c"].records() == w["a"].records()
+
+
+async def test_a_silent_preferred_follower_delays_one_commit(autojump_clock: MockClock) -> None:
+    async with world(autojump_clock, "a", "b", "c") as w:
+        leader = await _quiet_leader(w)
+        w.cut_off("b")
+        assert await _publish_ms(leader, "first") < 22
+        assert max([await _publish_ms(leader, f"{n}") for n in range(5)]) < 1
+
+
+async def test_a_slow_preferred_follower_becomes_the_spare(autojump_clock: MockClock) -> None:
+    async with world(autojump_clock, "a", "b", "c") as w:
+        leader = await _quiet_leader(w)
+        assert w["b"].life is not None
+        w["b"].life.threads.delay_s = lambda: 0.004
+        took_ms = []
+        for n in range(5):
+            took_ms.append(await _publish_ms(leader, f"{n}"))
+            await trio.sleep(0.1)
+        assert took_ms[0] > 7
+        assert max(took_ms[1:]) < 1

@@ -1,0 +1,113 @@
+"""The journal's void marks and replay. `tests/crash` checks them in all crash states."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from functools import partial
+from itertools import count
+
+from chronosdb.testing.memory_disk import MemoryDisk
+from chronosdb.wal import DataDir, Draft, Journal, Log, LogOptions, Record, WalError
+from chronosdb.wal.journal_replay import read_journal, remove_journal, replay
+
+DATA = DataDir("/d")
+DIRECTORY = DATA.partition("1-0")
+
+
+class Journaled:
+    """A log that commits through a journal."""
+
+    def __init__(self) -> None:
+        self.disk = disk = MemoryDisk()
+        self.log = open_log(disk)
+        self.journal = Journal(
+            disk,
+            DATA.journal,
+            LogOptions(),
+            0,
+            on_synced=lambda _: None,
+            remove=lambda _: remove_journal(disk, DATA.journal),
+        )
+        self.log.on_discard = partial(self.journal.void, DIRECTORY)
+
+    def commit(self, body: bytes) -> Record:
+        if not self.log.can_stage(100):
+            self.log.reserve(1000)
+        self.journal.reserve()
+        [record] = self.journal.append(self.log, [Draft(1, 0, [body])], 0)
+        self.journal.commit()
+        return record
+
+
+def open_log(disk: MemoryDisk) -> Log:
+    return Log.open(disk, DIRECTORY, LogOptions(), log_id=bytes(16))
+
+
+def bodies(disk: MemoryDisk) -> list[bytes]:
+    return [bytes(record.body) for record in open_log(disk).scan()]
+
+
+def after_a_power_cut(disk: MemoryDisk) -> list[bytes]:
+    disk.crash()
+    assert replay(disk, DATA, read_journal(disk, DATA.journal, sync=True)) == []
+    return bodies(disk)
+
+
+def test_a_replay_is_durable() -> None:
+    one = Journaled()
+    one.commit(b"a")
+    one.disk.crash()
+    assert bodies(one.disk.copy()) == []
+    replay(one.disk, DATA, read_journal(one.disk, DATA.journal))
+    assert bodies(one.disk.copy()) == [b"a"]
+
+
+def test_a_power_cut_during_a_truncation_leaves_the_old_log_or_the_new() -> None:
+    for n in count(1):
+        one = Journaled()
+        one.commit(b"kept")
+        lsn = one.commit(b"discarded").lsn
+        one.disk.cut_power_at(n)
+        with suppress(WalError, OSError):
+            one.log.truncate(lsn)
+        if one.disk.armed:
+            break
+        assert after_a_power_cut(one.disk) in ([b"kept"], [b"kept", b"discarded"])
+    assert after_a_power_cut(one.disk) == [b"kept"]
+
+
+def test_entries_after_a_void_mark_are_replayed() -> None:
+    one = Journaled()
+    one.log.truncate(one.commit(b"a long discarded record").lsn)
+    one.commit(b"new")
+    assert after_a_power_cut(one.disk) == [b"new"]
+
+
+def test_a_trim_keeps_the_void_marks_of_the_entries_that_it_keeps() -> None:
+    one = Journaled()
+    one.commit(b"kept")
+    start = one.journal.seal()
+    one.log.truncate(one.commit(b"discarded").lsn)
+    one.journal.drop_before(start)
+    one.disk.fsync_dir(DATA.journal)
+    assert after_a_power_cut(one.disk) == [b"kept"]
+
+
+def test_an_outdated_journal_overwrites_no_record() -> None:
+    one = Journaled()
+    lsn = one.commit(b"old").lsn
+    old = one.disk.copy()
+    one.log.truncate(lsn)
+    one.commit(b"new")
+    one.log.flush()
+    outdated = read_journal(old, DATA.journal, 0, one.journal.nbytes)
+    assert replay(one.disk, DATA, outdated) == ["1-0"]
+    assert bodies(one.disk) == [b"new"]
+
+
+def test_a_bad_sector_in_a_log_is_reported_as_a_loss() -> None:
+    one = Journaled()
+    one.commit(b"a")
+    one.disk.abandon()
+    one.disk.break_sector(f"{DIRECTORY}/{0:020d}.log", 100)
+    assert replay(one.disk, DATA, read_journal(one.disk, DATA.journal)) == ["1-0"]
