@@ -10,17 +10,18 @@ from itertools import count
 from multiprocessing import get_context
 from typing import Final
 
+from tests.crash.journal_script import JournalScript
 from tests.crash.log_script import LogScript
 from tests.crash.partition_script import PartitionScript
 from tests.crash.watch import Tally, Violation
 
-#: Every Nth script tests a whole partition, whose states take five times as long to check.
-_PARTITION_EVERY: Final = 4
+#: The kinds of script, in rotation. The states of a single log are the quickest to check.
+_SCRIPTS: Final = (PartitionScript, LogScript, LogScript, JournalScript)
 
 
 def run_script(number: int) -> Tally:
     """Run the script with this number. The result is deterministic."""
-    script = (LogScript if number % _PARTITION_EVERY else PartitionScript)(number)
+    script = _SCRIPTS[number % len(_SCRIPTS)](number)
     try:
         script.run()
     except Exception as error:  # noqa: BLE001 - any failure of the script is a finding

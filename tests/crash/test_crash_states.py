@@ -7,10 +7,11 @@ from typing import Any
 
 import pytest
 
+from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.views.timers import Timers
-from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.wal import Record, inventory, log, recovery
+from chronosdb.testing.memory_disk import MemoryDisk, MemoryFile
+from chronosdb.wal import Journal, Log, Record, inventory, journal_replay, log, recovery
 from chronosdb.wal.copying import next_piece
 from chronosdb.wal.recovery import TailContent, Verdict
 from chronosdb.wal.segment_writer import SegmentWriter
@@ -23,8 +24,8 @@ Plant = Callable[[pytest.MonkeyPatch], None]
 
 @pytest.fixture(scope="module")
 def tallies() -> dict[int, Tally]:
-    """The results of two log scripts and one partition script."""
-    return {number: run_script(number) for number in (1, 2, 4)}
+    """The results of one script of each kind."""
+    return {number: run_script(number) for number in (2, 3, 4)}
 
 
 @pytest.mark.slow
@@ -39,7 +40,7 @@ def test_no_crash_state_violates_a_guarantee(tallies: dict[int, Tally]) -> None:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("number", [2, 4])
+@pytest.mark.parametrize("number", [2, 3, 4])
 def test_a_script_is_reproducible_from_its_number(tallies: dict[int, Tally], number: int) -> None:
     assert run_script(number) == tallies[number]
 
@@ -135,6 +136,38 @@ def cut_without_mark(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(log, "clear_cut_marks", nothing)
 
 
+def entries_not_voided(patch: pytest.MonkeyPatch) -> None:
+    """Bug: replay the journal's copies of discarded records."""
+    patch.setattr(Journal, "void", nothing)
+
+
+def voided_before_the_sync(patch: pytest.MonkeyPatch) -> None:
+    """Bug: void a log's entries while its files still lack their records."""
+    patch.setattr(Log, "_leave_journal", lambda log: log.on_discard())
+
+
+def trimmed_before_the_sync(patch: pytest.MonkeyPatch) -> None:
+    """Bug: delete the journal's entries once their logs are written, but not synced."""
+    patch.setattr(Log, "flush", Log._writer)
+
+
+def replayed_without_sync(patch: pytest.MonkeyPatch) -> None:
+    """Bug: delete the journal after a replay that synced no log."""
+    replay_log = journal_replay._replay_log
+
+    def hasty(*args: Any, careful: bool) -> bool:
+        with pytest.MonkeyPatch.context() as inner:
+            inner.setattr(MemoryFile, "fdatasync", nothing)
+            return replay_log(*args, careful=careful)
+
+    patch.setattr(journal_replay, "_replay_log", hasty)
+
+
+def removed_before_the_watermark(patch: pytest.MonkeyPatch) -> None:
+    """Bug: delete the journal before the watermarks durably say that it is obsolete."""
+    patch.setattr(Watermarks, "sync", nothing)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("plant", "number", "says"),
@@ -148,7 +181,12 @@ def cut_without_mark(patch: pytest.MonkeyPatch) -> None:
         (damage_taken_for_torn, 1, "I14"),
         soak(copied_in_one_write, 1, "LogCorrupt"),
         (cut_without_mark, 1, "LogCorrupt"),
-        (timers_not_loaded, 4, "I13"),
+        soak(entries_not_voided, 3, "I2"),
+        soak(voided_before_the_sync, 3, "I1"),
+        soak(trimmed_before_the_sync, 3, "I1"),
+        soak(replayed_without_sync, 3, "I1"),
+        soak(removed_before_the_watermark, 3, "JournalDamaged"),
+        soak(timers_not_loaded, 4, "I13"),
         soak(checkpoint_ahead_of_its_views, 4, "I5"),
     ],
 )

@@ -68,8 +68,17 @@ class Watch:
     """A context manager that checks a disk's crash states after every change."""
 
     def __init__(
-        self, disk: MemoryDisk, rng: Random, tally: Tally, check: Check, flip: CheckFlipped | None
+        self,
+        disk: MemoryDisk,
+        rng: Random,
+        tally: Tally,
+        check: Check,
+        flip: CheckFlipped | None,
+        *,
+        one_in: int = 1,
     ) -> None:
+        """Check a random one in `one_in` states."""
+        self._one_in = one_in
         self._disk = disk
         self._rng = rng
         self._tally = tally
@@ -90,7 +99,8 @@ class Watch:
         """Check every state that a power cut now might leave."""
         self._names = self._disk.pending_names
         for state in states(self._disk, self._rng):
-            self._tally.run(state.kind, partial(self._check, state.disk(self._disk)))
+            if self._one_in == 1 or self._rng.randrange(self._one_in) == 0:
+                self._tally.run(state.kind, partial(self._check, state.disk(self._disk)))
         if self._flip is not None:
             for survivor, path, at in flipped(self._disk, self._rng):
                 self._tally.run("flipped", partial(self._flip, survivor, path, at))
