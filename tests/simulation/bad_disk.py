@@ -12,7 +12,14 @@ from chronosdb.testing.machine import DATA_DIR
 from tests.simulation.media import corrupt_log
 from tests.simulation.supervisor import Supervisor
 from tests.simulation.world import World
-from tests.support.data_loss import FileCopy, truncate_journal, truncate_logs
+from tests.support.data_loss import (
+    COMMIT_JOURNAL,
+    FileCopy,
+    corrupt_commit_journal,
+    remove,
+    truncate_journal,
+    truncate_logs,
+)
 
 #: How long the lagging nodes miss commits, and how long the intact nodes stay down.
 _AWAY_S: Final = (0.5, 2, 4)
@@ -31,11 +38,12 @@ class BadDisk:
         self._victim = self._rng.choice(supervisors)
 
     async def truncate(self) -> None:
-        """Truncate the newest segment of each log, and sometimes the metadata journal."""
+        """Truncate the logs, the commit journal or both, and sometimes the metadata journal."""
         disk = self._victim.computer.disk
 
         def damage() -> None:
-            truncate_logs(disk, self._rng.random())
+            part = self._rng.choice(("", "/partitions", "/journal"))
+            truncate_logs(disk, self._rng.random(), DATA_DIR + part)
             if self._rng.random() < 0.3:
                 truncate_journal(disk, self._rng.random())
 
@@ -43,7 +51,7 @@ class BadDisk:
 
     async def roll_back(self) -> None:
         """Copy the data directory, or a part of it, and put the copy back later."""
-        part = self._rng.choice(("", "", "/partitions", "/raft"))
+        part = self._rng.choice(("", "", "/partitions", "/raft", "/journal"))
         backup = FileCopy(self._victim.computer, DATA_DIR + part)
         await trio.sleep(self._rng.choice(_AWAY_S))
         await self._strike(backup.restore)
@@ -52,6 +60,18 @@ class BadDisk:
         """Give a log of the running node a bad sector or a flipped bit."""
         if not self._is_any_replaced():
             corrupt_log(self._world, self._victim, self._rng)
+
+    async def damage_journal(self) -> None:
+        """Delete the commit journal of the killed node, or give it a bad sector or flipped bit."""
+        disk = self._victim.computer.disk
+
+        def damage() -> None:
+            if fault := self._rng.choice((disk.flip_bit, disk.break_sector, None)):
+                corrupt_commit_journal(disk, self._rng.random(), fault)
+            else:
+                remove(disk, COMMIT_JOURNAL)
+
+        await self._strike(damage)
 
     def _is_any_replaced(self) -> bool:
         """Tell whether a node is leaving or gone: its disk and this one could be a majority."""

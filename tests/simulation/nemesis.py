@@ -55,6 +55,7 @@ class Nemesis:
             "disk full": self._disk_full,
             "files truncated": bad_disk.truncate,
             "files rolled back": bad_disk.roll_back,
+            "journal damaged": bad_disk.damage_journal,
             "log corrupted": bad_disk.corrupt,
             "disk slow": self._disk_slow,
             "connection broken": self._break_connection,

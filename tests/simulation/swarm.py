@@ -41,7 +41,11 @@ CLUSTER_FAULTS: Final[Mapping[str, float]] = {
     "link between nodes slow": 12,
 }
 #: Loss of synced data on one node. Used only if min_insync is at least 2.
-BAD_DISK_FAULTS: Final[Mapping[str, float]] = {"files truncated": 30, "files rolled back": 30}
+BAD_DISK_FAULTS: Final[Mapping[str, float]] = {
+    "files truncated": 30,
+    "files rolled back": 30,
+    "journal damaged": 30,
+}
 #: Replaces BAD_DISK_FAULTS in some runs, because files with bad sectors cannot be copied.
 MEDIA_FAULTS: Final[Mapping[str, float]] = {"log corrupted": 4}
 #: Runs shorter than the first limit are compressed, and further below the second. See `_brief`.

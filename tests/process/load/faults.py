@@ -152,14 +152,52 @@ async def _replace(stage: Stage) -> None:
     """Destroy a node with its data, and add a new one."""
     cluster = stage.cluster
     # An earlier replacement may still be copying, and two lost disks may lose events.
-    with trio.fail_after(_IN_SYNC_S_MAX):
-        while not await cluster.level(TOPIC, lagging=True):  # noqa: ASYNC110 - polls the nodes
-            await trio.sleep(0.3)
+    await _in_sync(stage)
     gone, new = stage.victim(), f"n{max(int(name[1:]) for name in cluster.nodes) + 1}"
     await stage.crash(gone, how="lost with its disk")
     shutil.rmtree(stage.process(gone).data_dir)
     await cluster.replace(gone, new)
     stage.world.recorder.saw("serving", {}, new)
+
+
+async def _damage_journal(stage: Stage) -> None:
+    """kill -9 a node, and corrupt, cut, roll back or delete its journal."""
+    await _in_sync(stage)  # Only one disk at a time may be bad.
+    name, rng = stage.victim(), stage.rng
+    journal = Path(DataDir(str(stage.process(name).data_dir)).journal)
+    copy = _copy_of(journal)
+    await trio.sleep(0.5)
+    how = rng.choice(("corrupted", "cut", "rolled back", "deleted"))
+    await stage.crash(name, how=f"kill -9, journal {how}")
+    if how in {"corrupted", "cut"}:
+        _corrupt_last_segment(journal, rng.random(), cut=how == "cut")
+    else:
+        _put_back(journal, copy if how == "rolled back" else {})
+    await stage.away()
+    await stage.start(name)
+    await _in_sync(stage)
+
+
+def _copy_of(directory: Path) -> dict[Path, bytes]:
+    try:
+        return {path: path.read_bytes() for path in directory.glob("*")}
+    except FileNotFoundError:  # The node has just deleted a file.
+        return {}
+
+
+def _put_back(directory: Path, copy: dict[Path, bytes]) -> None:
+    shutil.rmtree(directory, ignore_errors=True)
+    for path, content in copy.items():
+        directory.mkdir(exist_ok=True)
+        path.write_bytes(content)
+
+
+def _corrupt_last_segment(directory: Path, share: float, *, cut: bool) -> None:
+    for segment in sorted(directory.glob("*.log"))[-1:]:
+        data = bytearray(segment.read_bytes())
+        at = int(share * len(data.rstrip(b"\0")))
+        data[at] ^= 1
+        segment.write_bytes(data[:at] if cut else data)
 
 
 async def _bad_consumers(stage: Stage) -> None:
@@ -208,8 +246,16 @@ FAULTS: Final = {
     "cut-in": _isolation("Block a node's incoming peer traffic.", into=True, out=False),
     "cut-out": _isolation("Block a node's outgoing peer traffic.", into=False, out=True),
     "kill-all": Fault(_kill_all, standalone=False),
+    "journal": Fault(_damage_journal, 0.5, standalone=False),
     "replace": Fault(_replace, 0.2, standalone=False),
 }
+
+
+async def _in_sync(stage: Stage) -> None:
+    """Wait until all replicas are in sync, or raise trio.TooSlowError."""
+    with trio.fail_after(_IN_SYNC_S_MAX):
+        while not await stage.cluster.level(TOPIC, lagging=True):  # noqa: ASYNC110 - polls
+            await trio.sleep(0.3)
 
 
 async def _stopped(pid: int) -> None:

@@ -32,7 +32,7 @@ def short(faults: str, count: int, nodes: int = 1, *node_options: str) -> Plan:
         (1, "kill,startup,stop,views", {"I12"}),
         (1, "pause,consumers", {"I12"}),
         (1, "power", {"I12"}),
-        (3, "kill", {"I10", "I11"}),
+        (3, "kill,journal", {"I10", "I11"}),
     ],
 )
 def test_guarantees_hold_under_faults(
