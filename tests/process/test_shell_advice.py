@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from bench.lab import free_ports
+from bench.host import free_ports
 from bench.node_process import NodeProcess
 from chronosdb.client import sync
 from chronosdb.client.cli import completion
