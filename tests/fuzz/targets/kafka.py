@@ -71,7 +71,11 @@ def run_records(data: bytes) -> Feature:
     except KafkaError as error:
         return error_feature(error)
     batch.check_limits()
-    assert decode(encode(batch)).blob == batch.blob
+    # Delivered headers have no second effect, so only the first round trip may change an event.
+    forwarded = decode(encode(batch))
+    assert forwarded.count == batch.count
+    assert all(forwarded.payload(i) == batch.payload(i) for i in range(batch.count))
+    assert decode(encode(forwarded)).blob == forwarded.blob
     return min(batch.count, 5)
 
 

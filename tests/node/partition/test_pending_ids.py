@@ -45,22 +45,21 @@ async def test_a_pending_event_is_cancelled_by_its_id_after_the_window(clock, ho
         assert moved.outcome == "rescheduled"
         assert (await client.call(m.Change, "t", 0, b"far", None)).outcome == "cancelled"
         await node.advance(31_000)
-        assert (await client.get("far")).state == ""
+        assert (await client.get("far")).state == "cancelled"
         assert duplicate(await client.publish(event("far", DUE_MS, b"other"))) is None
         assert saved_ids(node, "moved", "soon") == ["moved", "soon"]
 
 
 @HOW
-async def test_the_id_is_free_and_its_row_gone_when_the_event_has_fired_after_the_window(
-    clock, how
-):
+async def test_the_id_is_free_and_its_row_gone_a_window_after_the_event_fired(clock, how):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("far", DUE_MS))
         await run_days(node, client, 20, "restart")
         await node.advance(DUE_MS - node.now_ms + 1)
         await client.reconnect()
+        assert (await client.get("far")).state == "fired"
+        await run_days(node, client, 9, how)
         assert (await client.get("far")).state == ""
-        await run_days(node, client, 0, how)
         await client.publish(event("other"))
         await node.advance(31_000)
         await client.reconnect()
@@ -101,6 +100,8 @@ async def test_a_window_shorter_than_a_checkpoint_leaves_no_rows_behind(clock):
             await client.publish(event(f"e{n}"))
             await node.advance(2000)
             await client.reconnect()
+        await node.advance(61_000)  # Endings expire in spans of a minute.
+        await client.reconnect()
         await client.publish(event("last"))
         await node.advance(31_000)
         assert saved_ids(node, *(f"e{n}" for n in range(5)), "last") == ["last"]
