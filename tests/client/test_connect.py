@@ -175,7 +175,8 @@ async def test_handshake_times_out() -> None:
         (welcome(max_frame_bytes=4096), ProtocolError, "frames to 4096 bytes"),
         (lambda peer, _: peer.send(m.Closing("full")), ConnectionLost, "full"),
         (lambda peer, _: peer.cut(), ConnectionLost, "closed the connection"),
-        (lambda peer, _: peer.send_bytes(b"HTTP/1.1 400 Bad Request\r\n"), ProtocolError, "frame"),
+        (lambda peer, _: peer.send_bytes(b"HTTP/1.1 400 Bad\r\n"), ProtocolError, "an HTTP port"),
+        (lambda peer, _: peer.send_bytes(b"SSH-2.0-OpenSSH\r\n"), ProtocolError, "frame"),
         (lambda peer, _: peer.send_bytes(b"\0\0\0\2\x91\x06"), ProtocolError, "not a message"),
     ],
 )

@@ -131,7 +131,7 @@ class HideSecrets(Policy):
 def test_every_public_session_method_is_a_declared_operation():
     public = {name for name in dir(Session) if not name.startswith("_")}
     awaitable_wrappers = {"subscribe", "ack", "nack"}
-    assert public - awaitable_wrappers - {"wake", "close"} == set(OPERATIONS)
+    assert public - awaitable_wrappers - {"wake", "close", "stall_limits"} == set(OPERATIONS)
 
 
 def test_every_client_message_has_an_operation_and_a_row_here():

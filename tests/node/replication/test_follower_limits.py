@@ -35,7 +35,8 @@ async def test_a_follower_with_lagging_checkpoints_commits_and_can_take_over(
         await w.settled()
         with w["b"].life.env.threads.held("write"):
             await _fill(w, "x", 30)
-            assert w["b"].replica_manager._replicas[1, 0].opened.state.dedup.unsaved < 10
+            # The limit is 7 ids, and the follower applies up to 6 events in one step.
+            assert w["b"].replica_manager._replicas[1, 0].opened.state.dedup.unsaved <= 12
             w.change(FIRST, leader="b", epoch=2)
             await trio.sleep(1)
         await trio.sleep(1)
