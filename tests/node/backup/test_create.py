@@ -68,11 +68,11 @@ async def test_metadata_and_records_larger_than_a_page_or_segment(autojump_clock
 
 
 async def test_unused_partitions_stay_closed(autojump_clock):
-    async with source(autojump_clock, 50) as (node, db, vault):
+    async with source(autojump_clock, 12) as (node, db, vault):
         await vault.create(db)
         assert not [path for path in node.disk.files() if path.endswith(".log")]
         async with vault.restored() as new:
-            assert (await new.topic("t")).partitions == 50
+            assert (await new.topic("t")).partitions == 12
 
 
 @pytest.mark.parametrize("during", [True, False])

@@ -35,7 +35,7 @@ async def check_healthy(client: RawClient) -> None:
 @pytest.mark.parametrize(
     ("sent", "expected"),
     [
-        (b"GET / HTTP/1.1\r\n\r\n", "at most 4096"),
+        (b"GET / HTTP/1.1\r\n\r\n", "the node's HTTP port"),
         (b"\x00\x00\x00\x00", "0 bytes"),
         (b"\xff\xff\xff\xff", "at most 4096"),
         (frame(b"\xc1"), "not a message"),

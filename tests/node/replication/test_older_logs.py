@@ -36,6 +36,9 @@ class _Member:
     def capacity(self) -> int:
         return 1000
 
+    def begin_lease(self, ack_timeout_ms: int) -> int:
+        return ack_timeout_ms
+
     def deliver(self, message: Deliver, count: int) -> None:
         positions = message.positions.cast("q").tolist()
         assert len(positions) == count

@@ -303,8 +303,9 @@ class Leadership(Replication, LeaderEpoch):
     def _spare(self) -> str | None:
         """Return the one of two in-sync followers that the next commit can do without.
 
-        Sending it fewer, larger requests saves a third of a cluster's work. Each leader prefers the
-        node that follows it by name, which spreads the load, unless that one is clearly slower.
+        Sending it fewer, larger requests saves a third of a cluster's work. Commits wait for the
+        preferred successor, unless it is clearly slower. Its log is then the longer one, so it wins
+        a failover, and leadership need not move a second time.
         """
         if self._preference is None or self._isr.is_changing:
             return None
@@ -407,8 +408,7 @@ class Leadership(Replication, LeaderEpoch):
                 self._followers[node] = FollowerProgress(self, node, self._context.piece_bytes)
                 self._isr.grew(node, trio.current_time())
                 self._context.sender(node).add(self._followers[node])
-        me = self._context.me
-        others = sorted((n for n in one.isr if n in self._followers), key=lambda n: (n < me, n))
+        others = [n for n in one.replicas if n in one.isr and n in self._followers]
         if len(others) == len(one.isr) - 1 == 2:
             self._preference = others[0], others[1]
         self._isr.streams = lambda node: node in self._followers and self._followers[node].streams
