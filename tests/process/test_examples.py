@@ -30,7 +30,11 @@ LAST_WORDS: Final = {
 }
 
 
-@pytest.mark.parametrize("path", sorted(EXAMPLES.glob("*.py")), ids=lambda path: path.stem)
+#: A module for `chronos worker`, which tests/client/worker/test_recurring_timers.py runs.
+PROGRAMS: Final = sorted(set(EXAMPLES.glob("*.py")) - {EXAMPLES / "recurring_timers.py"})
+
+
+@pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
 async def test_an_example_finishes_without_warnings(path: Path, start_node: StartNode) -> None:
     node = await start_node()
     with trio.fail_after(20):

@@ -236,6 +236,11 @@ class Dispatcher:
             self.open_group(name, old.queue.policy, keyed=old.keyed)
             self.set_members(name, old.members, joined=old.joined)
 
+    def is_stale(self, name: str) -> bool:
+        """Tell whether delivery still follows a group that has since been deleted or recreated."""
+        group = self._groups.get(name)
+        return group is not None and group.saved is not self._state.groups.get(name)
+
     def close_group(self, name: str) -> int | None:
         """Stop delivering to a deleted consumer group, and return None.
 

@@ -316,7 +316,8 @@ class Partition:
         """Recreate a group that a member joined while its deletion was being replicated."""
 
         def begun(error: ChronosError | None) -> None:
-            if error is None:
+            # A repeated deletion recreates the group again, which must not repeat deliveries.
+            if error is None and self.dispatcher.is_stale(name):
                 self.dispatcher.renew_group(name)
 
         with suppress(Overloaded, NotLeader):  # The members have to rejoin anyway.
