@@ -2,12 +2,13 @@
 
 from array import array
 
+import pytest
 import trio
 
 from chronosdb.node.partition.dispatcher import Dispatcher
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import DiskCounters
-from chronosdb.wal import Draft, Journal, Log, LogOptions
+from chronosdb.wal import Draft, Journal, Log, LogFailed, LogOptions
 from chronosdb.wal.journal import ENTRY_BYTES_MAX
 from chronosdb.wire import messages as m
 from tests.support.in_process import broker, topic_broker
@@ -141,3 +142,30 @@ async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock)
         await node.wait(60_000)
         assert flushed_at_removal == [log.end_lsn]
         nursery.cancel_scope.cancel()
+
+
+async def test_a_failed_commit_releases_its_logs(clock):
+    async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
+        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), trio.Lock()
+        log.reserve(1000)
+        journal = Journal(
+            node.disk, "/journal", LogOptions(), 0, on_synced=lambda _: None, remove=lambda _: None
+        )
+        journal.reserve()
+        loop = CommitLoop(node.environment(), DiskCounters())
+        loop.use(journal, lambda: True, may_block=False)
+
+        async def run():
+            with pytest.RaisesGroup(LogFailed):
+                await loop.run()
+
+        def append():
+            loop.append(log, lock, [Draft(1, 0, [b"x"])], 0, pytest.fail)
+            node.disk.fail_at(1)
+
+        nursery.start_soon(run)
+        loop.writers.soon(lambda: loop.accepts(log, lock, 100))
+        await node.wait(1)
+        loop.writers.soon(append)
+        await node.wait(1)
+        assert not lock.locked()

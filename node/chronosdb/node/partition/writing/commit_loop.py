@@ -123,6 +123,13 @@ class CommitLoop:
         Raises:
             LogFailed: the disk failed. The journal still holds what the logs may lack.
         """
+        try:
+            await self._run()
+        finally:
+            # trio would fail the waiters of these locks, which would obscure why the node stops.
+            self._release()
+
+    async def _run(self) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.senders.run)
             nursery.start_soon(self._keep_trimmed)
@@ -160,10 +167,15 @@ class CommitLoop:
 
     def _finish(self) -> None:
         self._disk.count()
-        staged, self._staged = self._staged, []
-        for lock, stored in staged:
-            lock.release()
+        for stored in self._release():
             stored()
+
+    def _release(self) -> list[Work]:
+        """Release this turn's logs, and return their callbacks."""
+        staged, self._staged = self._staged, []
+        for lock, _ in staged:
+            lock.release()
+        return [stored for _, stored in staged]
 
     async def _prepare(self) -> None:
         """Decide whether the journal takes the next turn's records, and allocate space for them."""
