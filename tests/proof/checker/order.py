@@ -114,7 +114,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
 
     A position is excused if a disturbance after it fired may have hidden its real first delivery,
     which could have been in flight to a disconnected member or returned unread. In a shared group,
-    an event that waited in one member's buffer may also have moved to another.
+    an event that waited in one member's buffer may also have moved to another. After the node's
+    clock stepped back, a client may take an event for expired and return it unread.
     """
     first = _first_times(rows)
     overtaken = np.zeros(len(first), dtype=np.bool_)
@@ -127,6 +128,10 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     )
     if _is_shared(case, number, group):
         excused |= overtaken & (first["sent_ms"] + case.tables.slack_ms() > fired_ms)
+    if (log := case.logs.get(number)) is not None:
+        held, expires = log.events.holds(first["offset"]), np.full(len(first), NONE)
+        expires[held] = log.events.expires[log.events.at(first["offset"][held])]
+        excused |= overtaken & (expires != NONE) & (expires >= case.first_step_back_ms())
     verdict.judge("I6", "first deliveries", int((~excused).sum()))
     verdict.judge("I6", "excused by a loss", int(excused.sum()))
     verdict.violate_rows(
