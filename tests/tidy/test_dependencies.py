@@ -31,10 +31,12 @@ RUNTIME = [requirement_name(line) for line in pyproject()["project"]["dependenci
 TESTING = [
     requirement_name(line) for line in pyproject()["project"]["optional-dependencies"]["testing"]
 ]
+#: The extras of both distributions.
+CLIENT_EXTRAS = ("reload", "celery", "django", "otel", "outbox")
 #: The extras that the product itself imports.
 OPTIONAL = [
     requirement_name(line)
-    for extra in ("kafka", "reload")
+    for extra in ("kafka", *CLIENT_EXTRAS)
     for line in pyproject()["project"]["optional-dependencies"][extra]
 ]
 #: Optional libraries that only bench/ uses.
@@ -46,7 +48,9 @@ MEASURING = [
 DEVELOPMENT = [requirement_name(line) for line in pyproject()["dependency-groups"]["dev"]]
 #: Distributions whose module has another name.
 MODULES = {
+    "django-tasks": "django_tasks",
     "google-crc32c": "google_crc32c",
+    "opentelemetry-api": "opentelemetry",
     "plyvel-ci": "plyvel",
     "plyvel-next": "plyvel_next",
     "prometheus-client": "prometheus_client",
@@ -80,16 +84,16 @@ def imports() -> dict[str, set[str]]:
 
 
 def test_the_document_lists_exactly_the_declared_dependencies() -> None:
-    assert sorted(rows()) == sorted(RUNTIME + DEVELOPMENT + MEASURING)
+    assert sorted(rows()) == sorted({*RUNTIME, *DEVELOPMENT, *MEASURING})
 
 
 @pytest.mark.parametrize("library", [*RUNTIME, *OPTIONAL, "pytest"])
 def test_a_library_is_imported_where_the_document_allows(library: str) -> None:
     """The table's third column lists the files that may import the library."""
     module = MODULES.get(library, library)
-    allowed = re.findall(r"`([^`]+)`", rows()[library][2])
+    allowed = re.findall(r"`(?!bench/)([^`, ]+)`", rows()[library][2])
     users = [path for path, names in imports().items() if module in names]
-    assert users
+    assert bool(users) == bool(allowed)
     assert [path for path in users if not any(fnmatch(path, glob) for glob in allowed)] == []
 
 
@@ -117,6 +121,8 @@ def test_the_client_distribution_declares_what_the_client_imports() -> None:
     assert client["dependencies"] == [
         line for name, line in lines if MODULES.get(name, name) in needed
     ]
+    extras = full["optional-dependencies"]
+    assert client["optional-dependencies"] == {name: extras[name] for name in CLIENT_EXTRAS}
     assert client["version"] == full["version"]
 
 
