@@ -279,18 +279,25 @@ class GroupQueue:
         unit: float,
         delay_ms: int | None = None,
         final: bool = False,
+        counts: bool = True,
     ) -> list[Failure]:
         """Record that a consumer failed to process the events numbered `[start, stop)`.
 
         Only events still leased to that consumer for the given attempt are affected. `unit` is a
         random number in [0, 1) for jitter. `delay_ms` overrides the retry policy's backoff. `final`
-        skips the remaining attempts, unless the policy retries forever.
+        skips the remaining attempts, unless the policy retries forever. A failure that does not
+        count leaves as many attempts as there were.
         """
         assert delay_ms is None or delay_ms >= 0
         failures: list[Failure] = []
         for piece in self._leases.reclaim(start, stop, member, attempt):
             self.suspects.clear(*piece[:2])  # The consumer survived these events.
-            failures += self._failed(piece, now_ms, unit, delay_ms, final=final)
+            if counts or final:
+                failures += self._failed(piece, now_ms, unit, delay_ms, final=final)
+            else:
+                backoff_ms = self.policy.delay_ms(_next(piece[2].failures), unit)
+                wait_ms = backoff_ms if delay_ms is None else delay_ms
+                failures += self._postponed(piece, now_ms + wait_ms)
         return failures
 
     def expire(self, now_ms: int, unit: float) -> list[Failure]:
@@ -503,6 +510,14 @@ class GroupQueue:
         start, stop, lease = piece
         retry = Retry(_next(lease.attempt), now_ms, lease.failures)
         self._retries.put(start, retry, stop - start)
+
+    def _postponed(self, piece: Piece, due_ms: int) -> list[Failure]:
+        """Queue a released lease's events for redelivery at `due_ms`, without counting a failure."""
+        start, stop, lease = piece
+        self._take_back(piece, due_ms)
+        retry = Retry(_next(lease.attempt), due_ms, lease.failures)
+        queued = (position for position in range(start, stop) if position in self._retries)
+        return [Failure(position, lease.attempt, retry) for position in queued]
 
     def _failed(
         self,

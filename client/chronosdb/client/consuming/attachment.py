@@ -12,6 +12,7 @@ from typing import Final, NamedTuple
 
 from chronosdb.client.consuming.credits import NodeCredits
 from chronosdb.client.consuming.node_clock import NodeClock
+from chronosdb.client.consuming.outcomes import Verdict
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.network.connection import Connection, Sink
 from chronosdb.client.network.future import ResponseFuture
@@ -21,6 +22,8 @@ from chronosdb.wire import messages as m
 MAX_RUNS: Final = 4096
 #: Nodes from this feature level on tell buffered events from started ones.
 _COOPERATIVE_LEVEL: Final = 1
+#: Nodes from this feature level on accept a nack that does not count.
+_POSTPONING_LEVEL: Final = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,6 +62,7 @@ class Attachment:
         self.account = account
         #: Whether the node supports releases, claims and idle reports.
         self.cooperative = connection.welcome.feature_level >= _COOPERATIVE_LEVEL
+        self.can_postpone = connection.welcome.feature_level >= _POSTPONING_LEVEL
         #: Whether an idle handler was reported since the last delivery.
         self.idle = False
         self.clock = NodeClock()
@@ -140,20 +144,11 @@ class Attachment:
                 self._awaited.add(reply)
         return replies
 
-    def nack(
-        self,
-        partition: int,
-        position: int,
-        attempt: int,
-        delay_ms: int | None,
-        reason: str,
-        *,
-        final: bool,
-    ) -> ResponseFuture:
-        """Request redelivery of one event, or its dead-lettering if `final`."""
+    def nack(self, partition: int, position: int, attempt: int, verdict: Verdict) -> ResponseFuture:
+        """Request redelivery of one event, or its dead-lettering."""
         return self.connection.send_request(
             lambda request: m.Nack(
-                request, self.subscription, partition, position, attempt, delay_ms, reason, final
+                request, self.subscription, partition, position, attempt, *verdict
             )
         )
 

@@ -11,10 +11,11 @@ from typing import Protocol, Self, overload
 from chronosdb.client.arguments import span_ms
 from chronosdb.client.consuming.chunk import SETTLED, Chunk, Slice
 from chronosdb.client.consuming.event_view import EventView
+from chronosdb.client.consuming.outcomes import Verdict, verdict
 from chronosdb.client.transaction import TransactionBlock
 from chronosdb.wire.errors import ChronosError, LeaseLost
 from chronosdb.wire.event import Duration
-from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_REASON_CHARS
+from chronosdb.wire.limits import MAX_EXTEND_MS
 
 
 class Settler(Protocol):
@@ -32,10 +33,8 @@ class Settler(Protocol):
     async def finish(self, event: Slice) -> None:
         """Acknowledge a delivery, continuing in the background during an outage."""
 
-    async def nack(
-        self, slices: Sequence[Slice], delay_ms: int | None, reason: str, *, final: bool = False
-    ) -> list[LeaseLost]:
-        """Ask for events to be redelivered, or dead-lettered if `final`.
+    async def nack(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
+        """Ask for events to be redelivered or dead-lettered.
 
         Return LeaseLost errors for events that this consumer no longer holds.
         """
@@ -77,7 +76,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def attempt(self) -> int:
         """The number of this delivery attempt within the group, starting at 1.
 
-        It also grows after a release or a consumer crash, which are not failures. A number can
+        It also grows after a release, a consumer crash or a nack that does not count. A number can
         repeat if the node crashed while the event was in flight.
         """
         return self._chunk.attempts[self._index]
@@ -124,21 +123,24 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             LeaseLost: this consumer no longer holds the lease.
             Conflict: the node is too old for this request.
         """
-        lost = await self._settler.nack((self._slice,), None, clean_reason(reason), final=True)
-        if lost:
-            raise lost[0]
+        await self._nack(verdict(reason, final=True))
 
-    async def nack(self, delay: Duration | None = None, reason: str = "") -> None:
+    async def nack(
+        self, delay: Duration | None = None, reason: str = "", *, counts: bool = True
+    ) -> None:
         """Request redelivery after `delay` seconds, or after the group's backoff by default.
 
         `reason` is truncated to 1,024 characters and recorded if the event becomes a dead letter.
+        With `counts=False`, the attempt does not count towards the topic's `max_attempts`.
 
         Raises:
             LeaseLost: this consumer no longer holds the lease.
+            Conflict: the node is too old for `counts=False`.
         """
-        delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
-        lost = await self._settler.nack((self._slice,), delay_ms, clean_reason(reason))
-        if lost:
+        await self._nack(verdict(reason, delay, counts=counts))
+
+    async def _nack(self, how: Verdict) -> None:
+        if lost := await self._settler.nack((self._slice,), how):
             raise lost[0]
 
     async def extend(self, seconds: Duration) -> None:
@@ -221,10 +223,11 @@ class DeliveryBatch(Sequence[Delivery]):
         """Acknowledge the whole batch, with one request per partition; see `Delivery.ack`."""
         await self._settler.ack(self._slices)
 
-    async def nack(self, delay: Duration | None = None, reason: str = "") -> None:
+    async def nack(
+        self, delay: Duration | None = None, reason: str = "", *, counts: bool = True
+    ) -> None:
         """Request redelivery of the batch's events that are still leased; see `Delivery.nack`."""
-        delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
-        await self._settler.nack(self._slices, delay_ms, clean_reason(reason))
+        await self._settler.nack(self._slices, verdict(reason, delay, counts=counts))
 
     def transaction(self) -> TransactionBlock:
         """Start a transaction that acknowledges the whole batch; see `Delivery.transaction`.
@@ -266,10 +269,3 @@ class DeliveryBatch(Sequence[Delivery]):
 
     def __repr__(self) -> str:
         return f"<DeliveryBatch of {len(self)}>"
-
-
-def clean_reason(reason: str) -> str:
-    """Return a nack reason as valid UTF-8 within its length limit."""
-    if not isinstance(reason, str):
-        raise TypeError(f"reason must be a str, not {type(reason).__name__}")
-    return reason[:MAX_REASON_CHARS].encode(errors="replace").decode()

@@ -1,20 +1,25 @@
-"""The exceptions with which a handler decides what happens to its event."""
+"""The exceptions with which a handler decides what happens to its event, and the nack for each."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from chronosdb.client.arguments import span_ms
 from chronosdb.wire.event import Duration
-from chronosdb.wire.limits import MAX_DELAY_MS
+from chronosdb.wire.limits import MAX_DELAY_MS, MAX_REASON_CHARS
 
 
 class RetryLater(Exception):
     """Raised by a handler to retry its event after `delay`, or after the topic's backoff.
 
-    The attempt counts towards the topic's `max_attempts`.
+    The attempt counts towards the topic's `max_attempts`, unless `counts` is false.
     """
 
-    def __init__(self, delay: Duration | None = None, reason: str = "") -> None:
+    def __init__(
+        self, delay: Duration | None = None, reason: str = "", *, counts: bool = True
+    ) -> None:
         super().__init__(delay, reason)
+        self.counts = bool(counts)
         self.delay = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS) / 1000
         self.reason = str(reason) or "the handler asked for a retry"
 
@@ -25,3 +30,23 @@ class Reject(Exception):
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason)
         self.reason = str(reason) or "the handler rejected the event"
+
+
+class Verdict(NamedTuple):
+    """The fields of `wire.messages.Nack` that follow those naming its event."""
+
+    delay_ms: int | None
+    reason: str
+    final: bool = False
+    counts: bool = True
+
+
+def verdict(
+    reason: str, delay: Duration | None = None, *, final: bool = False, counts: bool = True
+) -> Verdict:
+    """Validate the arguments of a nack. The reason becomes valid UTF-8 within its length limit."""
+    delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
+    if not isinstance(reason, str):
+        raise TypeError(f"reason must be a str, not {type(reason).__name__}")
+    reason = reason[:MAX_REASON_CHARS].encode(errors="replace").decode()
+    return Verdict(delay_ms, reason, final, bool(counts))

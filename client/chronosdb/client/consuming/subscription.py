@@ -21,6 +21,7 @@ from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.interruptions import Interruptions
 from chronosdb.client.consuming.membership import Membership
+from chronosdb.client.consuming.outcomes import Verdict
 from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
@@ -189,20 +190,21 @@ class Subscription:
             self.nack_soon((event,), reason)
         self._settle((event,))
 
-    async def nack(
-        self, slices: Sequence[Slice], delay_ms: int | None, reason: str, *, final: bool = False
-    ) -> list[LeaseLost]:
-        """Ask for events to be redelivered, or dead-lettered if `final`.
+    async def nack(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
+        """Ask for events to be redelivered or dead-lettered.
 
         Return LeaseLost errors for events that this consumer no longer holds.
         """
-        if final and not all(part.chunk.attachment.cooperative for part in slices):
+        if verdict.final and not all(part.chunk.attachment.cooperative for part in slices):
             raise Conflict("this node is too old to dead-letter on request: upgrade it, or nack")
+        if not (verdict.counts or all(part.chunk.attachment.can_postpone for part in slices)):
+            raise Conflict(
+                "this node is too old for counts=False: upgrade it, or let the nack count"
+            )
         self._settle(slices)
         lost: list[LeaseLost] = []
         for group in _nack_groups(slices):
-            nack = partial(self._nack_once, group, delay_ms, reason, final=final)
-            lost += await self._membership.retry(nack)
+            lost += await self._membership.retry(partial(self._nack_once, group, verdict))
         return lost
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
@@ -210,7 +212,7 @@ class Subscription:
         self._settle(slices)
         for part in slices:
             with suppress(LeaseLost):
-                self._send_nacks(part, None, reason)
+                self._send_nacks(part, Verdict(None, reason))
 
     def interrupt(self, slices: Sequence[Slice], error: BaseException) -> None:
         """Nack deliveries whose block was cancelled, or release them if that was a shutdown."""
@@ -251,14 +253,12 @@ class Subscription:
         for number, attachment, reply in in_flight:
             await self._membership.settled(number, attachment, reply)
 
-    async def _nack_once(
-        self, slices: Sequence[Slice], delay_ms: int | None, reason: str, *, final: bool
-    ) -> list[LeaseLost]:
+    async def _nack_once(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
         lost: list[LeaseLost] = []
         replies: list[ResponseFuture] = []
         for part in slices:
             try:
-                replies += self._send_nacks(part, delay_ms, reason, final=final)
+                replies += self._send_nacks(part, verdict)
             except LeaseLost as error:
                 lost.append(error)
         for reply in replies:
@@ -268,19 +268,10 @@ class Subscription:
                 lost.append(error)
         return lost
 
-    def _send_nacks(
-        self, part: Slice, delay_ms: int | None, reason: str, *, final: bool = False
-    ) -> list[ResponseFuture]:
+    def _send_nacks(self, part: Slice, verdict: Verdict) -> list[ResponseFuture]:
         attachment, chunk = self._membership.require_live(part.chunk.attachment), part.chunk
         return [
-            attachment.nack(
-                chunk.partition,
-                chunk.positions[i],
-                chunk.attempts[i],
-                delay_ms,
-                reason,
-                final=final,
-            )
+            attachment.nack(chunk.partition, chunk.positions[i], chunk.attempts[i], verdict)
             for i in range(part.start, part.stop)
         ]
 

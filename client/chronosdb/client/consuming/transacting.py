@@ -10,9 +10,9 @@ from typing import Final
 
 from chronosdb.client.consuming.chunk import Slice
 from chronosdb.client.consuming.commits import CommitSender
-from chronosdb.client.consuming.delivery import Settler, clean_reason
+from chronosdb.client.consuming.delivery import Settler
 from chronosdb.client.consuming.inbox import Inbox
-from chronosdb.client.consuming.outcomes import Reject, RetryLater
+from chronosdb.client.consuming.outcomes import Reject, RetryLater, verdict
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.transaction import EffectList, TransactionBlock
@@ -101,10 +101,10 @@ def _warn_of_own_ids(topic: str, slices: Sequence[Slice], effects: EffectList) -
 async def _fail(settler: Settler, slices: Sequence[Slice], error: Exception) -> None:
     """Nack deliveries because of an exception, which may ask for a delay or a dead letter."""
     cause, *others = leaf_exceptions(error)
-    delay_ms, reason, final = None, f"{type(cause).__name__}: {cause}", False
+    how = verdict(f"{type(cause).__name__}: {cause}")
     if isinstance(cause, Reject) and not others:
-        reason, final = cause.reason, True
+        how = verdict(cause.reason, final=True)
     elif isinstance(cause, RetryLater) and not others:
-        delay_ms, reason = None if cause.delay is None else round(cause.delay * 1000), cause.reason
+        how = verdict(cause.reason, cause.delay, counts=cause.counts)
     with suppress(ChronosError):  # Do not mask the block's error. The leases end by themselves.
-        await settler.nack(slices, delay_ms, clean_reason(reason), final=final)
+        await settler.nack(slices, how)

@@ -111,9 +111,9 @@ class SyncDelivery:
         """Move the event to the dead-letter topic; see `Delivery.dead_letter`."""
         self._bridge.call(partial(self._delivery.dead_letter, reason))
 
-    def nack(self, delay: Duration | None = None, reason: str = "") -> None:
-        """Request redelivery after `delay` seconds, or by default after the group's backoff."""
-        self._bridge.call(partial(self._delivery.nack, delay, reason))
+    def nack(self, delay: Duration | None = None, reason: str = "", *, counts: bool = True) -> None:
+        """Request redelivery after `delay` seconds or the group's backoff; see `Delivery.nack`."""
+        self._bridge.call(partial(self._delivery.nack, delay, reason, counts=counts))
 
     def extend(self, seconds: Duration) -> None:
         """Extend the ack deadline to `seconds` from now; see `Delivery.extend`."""
@@ -180,9 +180,9 @@ class SyncBatch:
         """Acknowledge the whole batch; see `DeliveryBatch.ack`."""
         self._bridge.call(self._batch.ack)
 
-    def nack(self, delay: Duration | None = None, reason: str = "") -> None:
+    def nack(self, delay: Duration | None = None, reason: str = "", *, counts: bool = True) -> None:
         """Request redelivery of the whole batch; see `DeliveryBatch.nack`."""
-        self._bridge.call(partial(self._batch.nack, delay, reason))
+        self._bridge.call(partial(self._batch.nack, delay, reason, counts=counts))
 
     def transaction(self) -> AbstractContextManager[Transaction]:
         """Commit the batch's ack together with effects; see `DeliveryBatch.transaction`."""

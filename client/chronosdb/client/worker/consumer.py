@@ -162,12 +162,12 @@ class Consumer:
         """Log a failed call, and retry or dead-letter its event."""
         cause, *others = leaf_exceptions(error)  # A task group wraps even a single exception.
         subject = f"{self._handler.name}: event {event.message_id!r}, attempt {event.attempt}"
-        delay, reject = None, False
+        delay, reject, counts = None, False, True
         if isinstance(cause, Reject) and not others:
             reject, reason = True, cause.reason
             log.warning("%s is rejected: %r", subject, reason)
         elif isinstance(cause, RetryLater) and not others:
-            delay, reason = cause.delay, cause.reason
+            delay, reason, counts = cause.delay, cause.reason, cause.counts
             log.info("%s asks for a retry: %r", subject, reason)
         else:
             reason = "".join(traceback.format_exception_only(cause)).strip()
@@ -178,7 +178,12 @@ class Consumer:
         if reject and not event.settled:
             with suppress(ChronosError):
                 await event.dead_letter(reason)
-        if not event.settled:  # Includes a rejection that the node is too old for.
+        if not counts and not event.settled:
+            with suppress(ChronosError):
+                await event.nack(delay, reason, counts=False)
+            if not event.settled:
+                log.warning("%s counts as failed: the node is too old for counts=False", subject)
+        if not event.settled:  # Includes requests that the node is too old for.
             with suppress(ChronosError):
                 await event.nack(delay, reason)
 

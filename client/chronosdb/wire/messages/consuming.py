@@ -145,6 +145,8 @@ class Nack(Request[Done], frozen=True, array_like=True, tag=35):
     reason: Reason
     #: Dead-letter the event instead. Nodes below feature level 1 ignore this.
     final: bool = False
+    #: Whether the attempt counts towards `max_attempts`. Nodes below feature level 2 ignore this.
+    counts: bool = True
 
 
 class Extend(Request[Done], frozen=True, array_like=True, tag=36):

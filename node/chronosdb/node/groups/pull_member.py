@@ -110,6 +110,7 @@ class PullMember:
                     reason=request.reason,
                     outcome=done,
                     final=request.verdict == "dead_letter",
+                    counts=request.counts,
                 )
                 return True
             dispatcher.extend(self._group, member, runs, lease.attempt, request.ms or 0)

@@ -67,6 +67,8 @@ class Puller:
         """Send a verdict to the partition's leader; return the leases on which it had no effect."""
         await self._prepare(request.topic)
         leader = self._router.leader(request.topic, request.partition)
+        if not request.counts and leader != self._fanout.me:
+            require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
         return (await self._router.request(leader, request, LeasesLost, PULL)).leases
 
     async def _wait_and_take(self, request: Pull) -> list[m.Deliver]:

@@ -481,6 +481,7 @@ class Dispatcher:
         reason: str,
         outcome: Outcome,
         final: bool = False,
+        counts: bool = True,
     ) -> None:
         """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
 
@@ -497,6 +498,7 @@ class Dispatcher:
             unit=self._env.random.random(),
             delay_ms=delay_ms,
             final=final,
+            counts=counts,
         )
         if not failures:
             self.wake()  # The nack of an event that was acked meanwhile may have freed its key.

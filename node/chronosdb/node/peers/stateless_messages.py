@@ -60,6 +60,8 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     verdict: Verdict
     ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] | None
     reason: Reason
+    #: Whether a nack counts towards `max_attempts`. False needs feature level 2.
+    counts: bool = True
 
 
 class LeasesLost(Message, frozen=True, array_like=True, tag=243):

@@ -59,6 +59,7 @@ class SubscriptionOperations(BaseSession):
         delay_ms: int | None = None,
         reason: str = "",
         final: bool = False,
+        counts: bool = True,
     ) -> None:
         """Reject a delivered event so that it is retried, and wait for the result."""
         nacked = Future[ChronosError | None]()
@@ -70,6 +71,7 @@ class SubscriptionOperations(BaseSession):
             delay_ms=delay_ms,
             reason=reason,
             final=final,
+            counts=counts,
             done=nacked.set,
         )
         await _succeeded(nacked)
@@ -136,11 +138,13 @@ class SubscriptionOperations(BaseSession):
         delay_ms: int | None = None,
         reason: str = "",
         final: bool = False,
+        counts: bool = True,
         done: Done[None],
     ) -> None:
         """Reject a delivery, to be retried after `delay_ms` (default: the topic's backoff).
 
-        With `final`, the event becomes a dead letter instead.
+        With `final`, the event becomes a dead letter instead. Unless the attempt `counts`, it does
+        not bring the event closer to `max_attempts`.
         """
         member = self._member(subscription)
         self._broker.partition(member.topic, partition).dispatcher.nack(
@@ -152,6 +156,7 @@ class SubscriptionOperations(BaseSession):
             reason=reason,
             outcome=done,
             final=final,
+            counts=counts,
         )
 
     @operation(Action.CONSUME, _joined_group, m.Extend)

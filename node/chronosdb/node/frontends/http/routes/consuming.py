@@ -82,11 +82,19 @@ class Receipts(Input):
 
 
 class Nack(Receipts):
-    """Failed deliveries. `delay` replaces the topic's backoff; `dead_letter` ends the retries."""
+    """Failed deliveries. `delay` replaces the topic's backoff; `dead_letter` ends the retries.
+
+    If `counts` is false, the attempt does not count towards the topic's `max_attempts`.
+    """
 
     delay: Duration | None = None
     reason: str = ""
     dead_letter: bool = False
+    counts: bool = True
+
+    def __post_init__(self) -> None:
+        if self.dead_letter and not self.counts:
+            raise InvalidArgument('give only one of "dead_letter": true and "counts": false')
 
 
 class Extension(Receipts):
@@ -132,7 +140,7 @@ async def nack(call: Call, topic: Name, group: Name, body: Nack) -> None:
     ms = None if body.delay is None else span_ms("delay", body.delay, limits.MAX_DELAY_MS)
     verdict: Verdict = "dead_letter" if body.dead_letter else "nack"
     reason = body.reason[: limits.MAX_REASON_CHARS]
-    await _settle(call, topic, group, body, verdict, ms=ms, reason=reason)
+    await _settle(call, topic, group, body, verdict, ms=ms, reason=reason, counts=body.counts)
 
 
 @routes.post(GROUP + "/extend")
@@ -151,6 +159,7 @@ async def _settle(
     *,
     ms: int | None = None,
     reason: str = "",
+    counts: bool = True,
 ) -> None:
     call.require(Action.CONSUME, topic, group)
     leases = defaultdict[int, dict[Lease, str]](dict)
@@ -160,7 +169,9 @@ async def _settle(
     lost: list[str] = []
 
     async def settle(index: int) -> None:
-        request = SettleLeases(topic, group, index, list(leases[index]), verdict, ms, reason)
+        request = SettleLeases(
+            topic, group, index, list(leases[index]), verdict, ms, reason, counts
+        )
         ended = await call.retry(call.session.settle_leases, request)
         lost.extend(leases[index][lease] for lease in ended)
 
