@@ -12,6 +12,7 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from chronosdb.wire.batch import EventBatch
+from chronosdb.wire.causes import cause_of
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.limits import MAX_META_BYTES
 from chronosdb.wire.messages import DeadLettersPage
@@ -66,6 +67,11 @@ class Letter(NamedTuple):
         """The id of the event that failed."""
         return self.failure.message_id if self.failure else self.id
 
+    @property
+    def cause(self) -> str:
+        """The exception type and place of the failure, or ""."""
+        return cause_of(self.failure.reason) if self.failure else ""
+
 
 @dataclass(frozen=True, slots=True)
 class Selection:
@@ -76,6 +82,7 @@ class Selection:
     group: str | None = None
     reason: str | None = None
     before_ms: int | None = None
+    cause: str | None = None
 
     def of(self, page: DeadLettersPage) -> list[Letter]:
         """Decode the matching letters of a page. Raises ChronosError if the page is malformed."""
@@ -101,6 +108,7 @@ class Selection:
             and self.group in {None, letter.group}
             and self.reason in {None, letter.failure.reason if letter.failure else ""}
             and (self.before_ms is None or letter.failed_ms < self.before_ms)
+            and (self.cause is None or self.cause == letter.cause)
         )
 
 

@@ -34,6 +34,9 @@ class NodeState(Struct, frozen=True, array_like=True):
     copies: int
     #: The releases of tzdata and cronsim that it computes schedules with; empty if unknown.
     calendar: str = ""
+    #: The free space on its data volume, and the size of its logs; None if unknown.
+    free_bytes: int | None = None
+    log_bytes: int | None = None
 
 
 class CopyState(Struct, frozen=True, array_like=True):

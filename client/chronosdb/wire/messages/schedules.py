@@ -75,7 +75,8 @@ class Schedule(Struct, frozen=True, array_like=True):
     """A stored schedule.
 
     Its events have the id "name/generation/occurrence". `next_ms` is the next occurrence, or None
-    if the schedule is paused or has ended.
+    if the schedule is paused or has ended. `last_ms` is the latest past occurrence that was run or
+    skipped, or None if there was none since the schedule was last changed or resumed.
     """
 
     name: ScheduleName
@@ -84,6 +85,7 @@ class Schedule(Struct, frozen=True, array_like=True):
     generation: Count
     put_ms: Count
     next_ms: Millis | None
+    last_ms: Millis | None = None
 
 
 class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):

@@ -21,6 +21,7 @@ from chronosdb.node.groups.puller import Puller
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
+from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.stats import Stats
 from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.schedules.schedules import Schedules
@@ -53,6 +54,7 @@ class Backend:
     schedules: Schedules
     stats: Stats
     timelines: Timelines
+    histories: Histories
     admin: Administration
     exporter: Exporter
     accounts: Accounts

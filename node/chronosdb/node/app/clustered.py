@@ -186,7 +186,9 @@ class ClusterMode:
             self.cluster_id,
             self._me,
             metadata=self.metadata,
-            readings=LocalStatus(self._heartbeat_status, self._lags, self._unserved),
+            readings=LocalStatus(
+                self._heartbeat_status, self._lags, self._unserved, self._storage.disk_bytes
+            ),
             fanout=self.fanout,
             one_machine=of_workers,
         )

@@ -50,6 +50,7 @@ from chronosdb.node.groups.puller import Puller
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
+from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.prometheus import PrometheusExporter
@@ -209,6 +210,7 @@ class Node:
         async with trio.open_nursery() as nursery:
             for task in (self.service.run, retention.run, settings.run, backend.coordinator.run):
                 nursery.start_soon(task)
+            nursery.start_soon(self._run_history, mode, backend)
             if config.http is not None:
                 nursery.start_soon(self._run_metrics, mode, broker, server, overview, scrubber)
             drained = trio.Event()
@@ -221,9 +223,7 @@ class Node:
             ended = trio.Event()
             nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
             nursery.start_soon(self._kafka.run, self.service)
-            self._health.has_lease = mode.may_lead
-            self._health.in_sync = lambda: mode.metadata.view.is_in_sync(identity.node_id)
-            self._serving = self._health.ready = True
+            self._report_ready(identity, mode)
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
@@ -242,6 +242,16 @@ class Node:
                     "graceful shutdown timed out; acknowledged writes are safe in the log"
                 )
             nursery.cancel_scope.cancel()
+
+    def _report_ready(self, identity: Identity, mode: NodeMode) -> None:
+        self._health.has_lease = mode.may_lead
+        self._health.in_sync = lambda: mode.metadata.view.is_in_sync(identity.node_id)
+        self._serving = self._health.ready = True
+
+    async def _run_history(self, mode: NodeMode, backend: Backend) -> None:
+        """Keep the last hour's activity, if an HTTP port of this node or another can show it."""
+        if self._config.http is not None or not mode.fanout.standalone:
+            await backend.histories.run()
 
     async def _listen(self) -> Listeners:
         """Bind the native and Kafka client ports, and return the native listeners."""
@@ -325,6 +335,7 @@ class Node:
             schedules,
             Stats(env, broker, details, server.traffic),
             Timelines(broker, metadata, fanout, env.clock.now_ms),
+            Histories(broker, metadata, fanout, env.clock.now_ms),
             mode.administration(),
             Exporter(identity.cluster_id, metadata, broker, env.threads),
             accounts,

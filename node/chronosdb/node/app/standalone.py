@@ -62,7 +62,7 @@ class StandaloneMode:
             self.cluster_id,
             self._node_id,
             metadata=self.metadata,
-            readings=LocalStatus(),
+            readings=LocalStatus(disk_bytes=self._storage.disk_bytes),
             fanout=self.fanout,
             one_machine=True,
         )

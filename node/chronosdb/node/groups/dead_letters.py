@@ -20,6 +20,8 @@ from functools import partial
 from itertools import islice
 from typing import Final, TypeAlias
 
+from msgspec.structs import replace
+
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import SCAN
 from chronosdb.node.groups.consumers import Consumers
@@ -32,7 +34,7 @@ from chronosdb.node.partition.stored.delivery import FRAME_BYTES, Loaded, delive
 from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.node.partition.stored.records import Run, SettleReason
-from chronosdb.node.peers.fanout_messages import NO_REQUEST, RetryLetters
+from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters, RetryLetters
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.raft import FeatureLevel, TopicInfo
@@ -67,6 +69,7 @@ class DeadLetters:
         self._router.serve(
             m.ListDeadLetters, lambda leader, r: _page(leader, r.position, r.limit), SCAN
         )
+        self._router.serve(ListLastLetters, _last_page, SCAN)
         self._router.serve(m.SettleDeadLetters, self._settle, SCAN)
         self._router.serve(RetryLetters, self._retry_page)
 
@@ -213,6 +216,22 @@ async def _page(leader: Partition, position: int, limit: int) -> m.DeadLettersPa
     return m.DeadLettersPage(
         NO_REQUEST, frame.positions, frame.offsets, frame.published, frame.batch, more, since_ms
     )
+
+
+async def _last_page(leader: Partition, request: ListLastLetters) -> m.DeadLettersPage:
+    """Return the last unhandled letters below a position: as many as fit, in position order."""
+    before = leader.committer.end_position if request.before is None else request.before
+    limit = min(request.limit, _LETTERS_MAX)
+    while True:
+        runs = [(start, min(stop, before)) for start, stop in open_letters(leader, 0)]
+        mirrored = _first(limit, [(-stop, -start) for start, stop in runs[::-1] if start < stop])
+        if not mirrored:
+            return await _page(leader, 0, 0)
+        start, count = -mirrored[-1][1], sum(stop - start for start, stop in mirrored)
+        page = await _page(leader, start, count)
+        if count == 1 or page.next is None or page.next >= -mirrored[0][0]:
+            return replace(page, next=start if start > runs[0][0] else None)
+        limit = max(1, min(count - 1, len(page.positions.cast("q"))))
 
 
 def open_letters(partition: Partition, position: int) -> list[Run]:

@@ -38,6 +38,7 @@ class LocalStatus:
     lags: Callable[[TopicInfo], Sequence[f.Lag]] = lambda _topic: ()
     #: See `NodeReading.unserved`; None on a standalone node.
     unserved: Callable[[], Awaitable[Sequence[tuple[int, int]]]] | None = None
+    disk_bytes: Callable[[], tuple[int, int] | None] = lambda: None
 
 
 @dataclass(slots=True)
@@ -162,11 +163,13 @@ class Overview:
             problems=tuple(msgspec.structs.replace(one, node=self._node_id) for one in problems),
             unserved=() if readings.unserved is None else tuple(await readings.unserved()),
             calendar=self._calendar,
+            disk_bytes=readings.disk_bytes(),
         )
 
 
 def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int) -> m.NodeState:
     heard, reading = reports.heard.get(info.node), reports.readings.get(info.node)
+    free_bytes, log_bytes = (reading and reading.disk_bytes) or (None, None)
     return m.NodeState(
         name=info.node,
         address=info.address,
@@ -181,6 +184,8 @@ def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int)
         led=led,
         copies=copies,
         calendar="" if reading is None else reading.calendar,
+        free_bytes=free_bytes,
+        log_bytes=log_bytes,
     )
 
 

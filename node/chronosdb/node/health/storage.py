@@ -41,6 +41,10 @@ class StorageCheck:
         """Return this node's current disk space and log retention problems."""
         return [*await self._disk_problems(), *await self._pinned_logs()]
 
+    def disk_bytes(self) -> tuple[int, int]:
+        """Return the free space on the data volume, and the size of this node's logs."""
+        return self.env.disk.free_bytes(self.directory), sum(size for _, size in self.log_sizes())
+
     async def _disk_problems(self) -> list[Problem]:
         free = self.env.disk.free_bytes(self.directory)
         reserve = self.defaults.log.disk_reserve_bytes

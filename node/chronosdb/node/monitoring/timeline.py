@@ -47,7 +47,7 @@ class _Period:
                 self.summaries.clear()
             rows = [row for name, row in self.growth.items() if name in topics]
             published, fired, *late = np.sum(rows, axis=0).tolist() if rows else (0, 0)
-            p50, p99 = _percentile(late, 0.5), _percentile(late, 0.99)
+            p50, p99 = percentile(late, 0.5), percentile(late, 0.99)
             activity = m.Activity(self.end_ms, self.duration_ms, published, fired, p50, p99)
             self.summaries[topics] = activity
         return self.summaries[topics]
@@ -132,7 +132,8 @@ def _growth(
     return growth
 
 
-def _percentile(histogram: Sequence[int], share: float) -> int | None:
+def percentile(histogram: Sequence[int], share: float) -> int | None:
+    """Return the bound of the lateness bucket that holds a percentile, or None without data."""
     if not any(histogram):
         return None
     bucket = int(np.cumsum(histogram).searchsorted(share * sum(histogram)))

@@ -20,7 +20,7 @@ from chronosdb.node.peers.stateless_messages import (
 )
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ProtocolError
-from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC, MAX_TIME_MS
+from chronosdb.wire.limits import MAX_PAGE_ROWS, MAX_PARTITIONS_PER_TOPIC, MAX_TIME_MS
 from chronosdb.wire.messages import Message, Millis, Name, PartitionId
 from chronosdb.wire.messages.base import ChosenOf, Count
 from chronosdb.wire.messages.dead_letters import LetterIds
@@ -177,6 +177,8 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
     #: (topic id, partition) pairs that the node should lead but does not serve.
     unserved: tuple[tuple[int, int], ...] = ()
     calendar: str = ""
+    #: The free space on the data volume, and the size of the node's logs.
+    disk_bytes: tuple[int, int] | None = None
 
 
 class RetryLetters(m.Call[m.DeadLettersRetried], frozen=True, array_like=True, tag=230):
@@ -191,6 +193,18 @@ class RetryLetters(m.Call[m.DeadLettersRetried], frozen=True, array_like=True, t
     ids: LetterIds | None = None
     group: Name | None = None
     limit: Count = 0
+
+
+class ListLastLetters(m.Call[m.DeadLettersPage], frozen=True, array_like=True, tag=392):
+    """Request the last dead letters below position `before`. The page's `next` is the next bound."""
+
+    level = 2
+    feature = "listing the newest dead letters first"
+
+    topic: Name
+    partition: PartitionId
+    before: Count | None
+    limit: Annotated[int, Meta(ge=1, le=MAX_PAGE_ROWS)]
 
 
 class ForwardTransact(m.Call[m.Committed], frozen=True, array_like=True, tag=235):
@@ -271,6 +285,19 @@ class TimelineReport(Message, frozen=True, array_like=True, tag=251):
     totals: dict[str, list[int]]
 
 
+class ReportHistory(Message, frozen=True, array_like=True, tag=390):
+    """Request a node's last hour for the topics with these ids, or all. Response: `HistoryReport`."""
+
+    topics: list[Count] | None
+
+
+class HistoryReport(Message, frozen=True, array_like=True, tag=391):
+    """A node's counts by the end of their period, and the time from which they are complete."""
+
+    since_ms: int
+    periods: dict[int, list[int]]
+
+
 OFFSET_METADATA_CHARS_MAX: Final = 4096
 
 
@@ -340,6 +367,7 @@ class CheckRuns(m.Call[RunsChecked], frozen=True, array_like=True, tag=290):
 _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
     CheckRuns,
+    ListLastLetters,
     *(PublishOccurrence, ForwardPublish, ForwardTransact, RelayEffects, RetryLetters),
     RescheduleWhere,
 )
@@ -359,6 +387,7 @@ _NodeRequest: TypeAlias = (
     | FindEvents
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
+    | ReportHistory  # Needs feature level 2.
     | GetKafkaAddress  # Needs feature level 1.
     | StatelessRequest
     | WriteOffsets  # Needs feature level 1.
@@ -379,6 +408,7 @@ _NodeResponse: TypeAlias = (
     | StatelessResponse
     | OffsetsReply
     | TimelineReport
+    | HistoryReport
     | KafkaAddress
 )
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ import msgspec
 
 from chronosdb.raft import ScheduleInfo
 from chronosdb.sched import CatchUp, Recurrence, RecurrenceError, Wanted, wanted
-from chronosdb.sched.catch_up import GRACE_MS
+from chronosdb.sched.catch_up import GRACE_MS, latest
 from chronosdb.sched.local_time import Fold, Gap
 from chronosdb.wire import Row, partition_for
 from chronosdb.wire import messages as m
@@ -68,6 +68,13 @@ class Plan:
             return next(self.rule.after(after_ms), None)
         first = _first_by_cron(timetable, after_ms - after_ms % _HOUR_MS)
         return first if first is None or first > after_ms else _first_by_cron(timetable, after_ms)
+
+    def last_ms(self, now_ms: int) -> int | None:
+        """Return the latest past occurrence that this generation has handled, if any."""
+        done_ms = self.info.done_ms
+        if done_ms <= self.info.put_ms or self.first_after(done_ms - 1) != done_ms:
+            return None
+        return done_ms if done_ms <= now_ms else latest(self.rule, self.info.put_ms, now_ms)
 
     @property
     def wake_ms(self) -> int:

@@ -445,11 +445,11 @@ class Schedules:
         return info
 
     def _describe(self, info: ScheduleInfo) -> m.Schedule:
-        plan = None if info.paused else _plan(info)
-        now_ms = self._env.clock.now_ms()
-        next_ms = None if plan is None else plan.first_after(now_ms)
+        plan, now_ms = _plan(info), self._env.clock.now_ms()
+        next_ms = None if plan is None or info.paused else plan.first_after(now_ms)
+        last_ms = None if plan is None else plan.last_ms(now_ms)
         return m.Schedule(
-            info.name, spec_of(info), info.paused, info.generation, info.put_ms, next_ms
+            info.name, spec_of(info), info.paused, info.generation, info.put_ms, next_ms, last_ms
         )
 
 

@@ -17,9 +17,12 @@ from chronosdb.node.api.resources import (
     on_topic,
 )
 from chronosdb.node.controller.operations import Operations
+from chronosdb.node.monitoring.history import History
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
+
+__all__ = ["ClusterOperations", "History"]
 
 
 def _describe_topic(_: BaseSession, topic: str | None = None) -> tuple[Permission, ...]:
@@ -54,6 +57,14 @@ class ClusterOperations(BaseSession):
             groups = [g for g in one.lag if self._may(Action.DESCRIBE, Kind.GROUP, one.name, g)]
             topics.append(replace(one, lag={group: one.lag[group] for group in groups}))
         return replace(timeline, topics=topics)
+
+    @operation(Action.DESCRIBE, on_cluster, m.ReadTimeline, also=_describe_topic)
+    async def history(self, topic: str | None = None) -> History:
+        """Return the last hour's activity in `topic`, or in all that the principal may describe."""
+        topics = list(self._broker.topics()) if topic is None else [self._broker.topic(topic)]
+        visible = [info.id for info in topics if self._may_describe_topic(info.name)]
+        sees_all = topic is None and len(visible) == len(topics) and self._may_describe_topic("*")
+        return await self._backend.histories.read(None if sees_all else visible)
 
     @operation(Action.DESCRIBE, on_cluster, m.DescribeCluster, also=_describe_topic)
     async def describe_cluster(self, topic: str | None = None) -> m.ClusterReply:

@@ -6,7 +6,7 @@ from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_group, on_topic
-from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.dead_letters import LetterRange
@@ -62,6 +62,13 @@ class GroupOperations(BaseSession):
         """
         request = m.ListDeadLetters(NO_REQUEST, topic, partition, position, limit)
         return await self._on_leader(request)
+
+    @operation(Action.READ, on_topic, ListLastLetters)
+    async def list_last_letters(
+        self, topic: str, partition: int, before: int | None, limit: int
+    ) -> m.DeadLettersPage:
+        """Return the page of dead letters that ends at position `before`, or else the last one."""
+        return await self._on_leader(ListLastLetters(topic, partition, before, limit))
 
     @operation(Action.CHANGE, on_topic, m.SettleDeadLetters, audited=True)
     async def settle_dead_letters(

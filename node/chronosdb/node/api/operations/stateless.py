@@ -25,6 +25,7 @@ __all__ = [
     "Lease",
     "Pull",
     "PullMode",
+    "ReplayPage",
     "SettleLeases",
     "StatelessOperations",
     "Verdict",

@@ -37,6 +37,13 @@ Cursor: TypeAlias = Annotated[str, Meta(description="The `next` of the previous 
 MaxPayload: TypeAlias = Annotated[
     int, Meta(ge=0, le=limits.MAX_PAYLOAD_BYTES, description="Cut payloads to this many bytes.")
 ]
+Contains: TypeAlias = Annotated[
+    str,
+    Meta(
+        max_length=256,
+        description="Text that the id, key, headers or payload must contain, in any ASCII case.",
+    ),
+]
 
 
 class Input(Struct, forbid_unknown_fields=True):
@@ -180,6 +187,15 @@ def due_ms(at: Time | None, after: Duration | None, now_ms: int) -> int | None:
     if after is not None:
         return now_ms + check_delay(span_ms("after", after, limits.MAX_TIME_MS), "after", "use at")
     return None if is_now(at) else time_ms("at", at, now_ms)
+
+
+def has_text(batch: EventBatch, i: int, text: str) -> bool:
+    """Return whether event `i` matches a `Contains` filter. Every event contains ""."""
+    if not text:
+        return True
+    wanted = text.encode().lower()
+    parts = batch.message_id(i), batch.key(i) or b"", batch.meta(i), batch.payload(i)
+    return any(wanted in part.lower() for part in parts)
 
 
 def content_fields(

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Annotated, Final
+from typing import Annotated, Final, TypeVar
 
 from msgspec import Meta
 
@@ -17,6 +17,7 @@ from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     Affected,
+    Contains,
     Cursor,
     Event,
     Input,
@@ -27,6 +28,7 @@ from chronosdb.node.frontends.http.models import (
     Output,
     Time,
     event_fields,
+    has_text,
     time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
@@ -37,35 +39,47 @@ from chronosdb.wire.letters import SUFFIX, FailureInfo, Letter, Selection, dead_
 from chronosdb.wire.messages.base import Count
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 
+T = TypeVar("T")
+
 routes: Final = Routes("Dead letters")
 
 _LETTERS: Final = "/topics/{topic}/dead-letters"
 _LISTING: Final = Listing[int](Count)
+_CAUSES_MAX: Final = 100
 
 
 class LetterFilter(Input):
-    """The group that failed, the exact reason, and a time before which the event failed."""
+    """The group that failed, the exact reason or cause, and a time before which it failed."""
 
     group: Name | None = None
     reason: str | None = None
+    cause: str | None = None
     before: Time | None = None
 
     def selection(self, now_ms: int, ids: frozenset[str] | None = None) -> Selection:
         """Return the filter as a selection."""
         before_ms = time_ms("before", self.before, now_ms, bound=True)
-        return Selection(ids, self.group, self.reason, before_ms)
+        return Selection(ids, self.group, self.reason, before_ms, self.cause)
 
 
 class LetterQuery(LetterFilter):
     """A filter, and the page to return."""
 
+    contains: Contains = ""
+    newest_first: bool = False
     limit: Limit = 100
     cursor: Cursor = ""
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
 
 
+class CauseQuery(LetterFilter):
+    """A filter, and how many of the newest matching letters to examine."""
+
+    sample: Annotated[int, Meta(ge=1, le=100_000)] = 5000
+
+
 class LetterSelection(LetterFilter):
-    """Dead letters by group, reason, time and id (their own or the original). Otherwise set `all`."""
+    """Dead letters by a filter and by id (their own or the original). Otherwise set `all`."""
 
     ids: Annotated[frozenset[MessageId | int], Meta(max_length=limits.MAX_PAGE_ROWS)] | None = None
     all: bool = False
@@ -73,11 +87,10 @@ class LetterSelection(LetterFilter):
     cursor: Cursor = ""
 
     def __post_init__(self) -> None:
-        if not (self.all or self.dry_run) and {self.ids, self.group, self.reason, self.before} == {
-            None
-        }:
+        criteria = {self.ids, self.group, self.reason, self.cause, self.before}
+        if not (self.all or self.dry_run) and criteria == {None}:
             raise InvalidArgument(
-                'give ids, group, reason or before, or "all": true for every dead letter'
+                'give ids, group, reason, cause or before, or "all": true for every dead letter'
             )
 
 
@@ -86,6 +99,7 @@ class DeadLetter(Event):
 
     position: int
     failure: FailureInfo | None
+    cause: str
 
 
 class DeadLetterPage(Output):
@@ -95,24 +109,85 @@ class DeadLetterPage(Output):
     next: str | None
 
 
+class Cause(Output):
+    """The dead letters with one exception type and place. `reason` is that of the newest."""
+
+    cause: str
+    reason: str
+    groups: list[str]
+    first_ts: int
+    last_ts: int
+    count: int = 0
+
+
+class Causes(Output):
+    """The 100 most frequent causes among `count` letters. With `more`, older ones are left out."""
+
+    causes: list[Cause]
+    count: int
+    more: bool
+
+
 @routes.get(_LETTERS)
 async def list_dead_letters(call: Call, topic: Name, query: LetterQuery) -> DeadLetterPage:
-    """List the dead letters that were neither retried nor purged, oldest first."""
-    if not (partitions := await _partitions(call, topic)):
-        return DeadLetterPage([], None)
-    wanted = query.selection(call.now_ms())
-    rows = share(query.limit, partitions)[0] if wanted == Selection() else MAX_RETRY_IDS
+    """List the dead letters that were neither retried nor purged, by default oldest first."""
 
-    async def read(partition: int, position: int | None) -> Chunk[int, DeadLetter]:
-        page = await _read(call, topic, partition, position, rows)
-        chunk = Chunk[int, DeadLetter](deque(), page.next)
+    def convert(letter: Letter, partition: int) -> tuple[int, Callable[[], DeadLetter]]:
+        nbytes = len(letter.batch.body(letter.row))
+        return nbytes, partial(_converted, letter, partition, query.max_payload)
+
+    return DeadLetterPage(*await _list(call, topic, query, convert))
+
+
+@routes.get(_LETTERS + "/causes")
+async def list_causes(call: Call, topic: Name, query: CauseQuery) -> Causes:
+    """Count the newest dead letters by exception type and place."""
+    causes: dict[str, Cause] = {}
+
+    def tally(letter: Letter) -> None:
+        name, reason = letter.cause, letter.failure.reason if letter.failure else ""
+        cause = causes.setdefault(name, Cause(name, reason, [], 0, letter.failed_ms))
+        cause.count, cause.first_ts = cause.count + 1, letter.failed_ms
+        if letter.group and letter.group not in cause.groups and len(cause.groups) < _CAUSES_MAX:
+            cause.groups.append(letter.group)
+
+    where = {name: getattr(query, name) for name in LetterFilter.__struct_fields__}
+    newest = LetterQuery(**where, newest_first=True, limit=query.sample)
+    seen, rest = await _list(call, topic, newest, lambda letter, _: (0, partial(tally, letter)))
+    ranked = sorted(causes.values(), key=lambda cause: -cause.count)
+    return Causes(ranked[:_CAUSES_MAX], len(seen), rest is not None)
+
+
+async def _list(
+    call: Call,
+    topic: str,
+    query: LetterQuery,
+    convert: Callable[[Letter, int], tuple[int, Callable[[], T]]],
+) -> tuple[list[T], str | None]:
+    """Return a page of letters. `convert` gives a letter's size on the page, and its converter."""
+    if not (partitions := await _partitions(call, topic)):
+        return [], None
+    wanted, name = query.selection(call.now_ms()), dead_letter_topic(topic)
+    is_filtered = query.contains or wanted != Selection()
+    rows = MAX_RETRY_IDS if is_filtered else min(MAX_RETRY_IDS, share(query.limit, partitions)[0])
+
+    async def read(partition: int, position: int | None) -> Chunk[int, T]:
+        if query.newest_first:
+            page = await call.session.list_last_letters(name, partition, position, rows)
+        else:
+            page = await _read(call, topic, partition, position, rows)
+        chunk = Chunk[int, T](deque(), page.next)
         for letter in wanted.of(page):
-            convert = partial(_converted, letter, partition, query.max_payload)
-            nbytes = len(letter.batch.body(letter.row))
-            chunk.rows.append(Row(letter.failed_ms, letter.position + 1, nbytes, convert))
+            if not has_text(letter.batch, letter.row, query.contains):
+                continue
+            size, converter = convert(letter, partition)
+            if not query.newest_first:
+                chunk.rows.append(Row(letter.failed_ms, letter.position + 1, size, converter))
+            elif position is None or letter.position < position:
+                chunk.rows.appendleft(Row(-letter.failed_ms, letter.position, size, converter))
         return chunk
 
-    return DeadLetterPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
+    return await _LISTING.page(call, partitions, read, query.cursor, query.limit)
 
 
 @routes.post(_LETTERS + "/retry")
@@ -211,4 +286,5 @@ def _converted(letter: Letter, partition: int, max_payload: int) -> DeadLetter:
         published_ts=letter.failed_ms,
         position=letter.position,
         failure=letter.failure,
+        cause=letter.cause,
     )

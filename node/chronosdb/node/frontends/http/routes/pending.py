@@ -15,7 +15,9 @@ from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
+    MAX_PAGE_EVENTS,
     Affected,
+    Contains,
     Cursor,
     Duration,
     Event,
@@ -28,6 +30,7 @@ from chronosdb.node.frontends.http.models import (
     TimeRange,
     column_fields,
     event_fields,
+    has_text,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
@@ -44,6 +47,7 @@ _MOVES_PER_PAGE: Final = 256
 class PendingQuery(TimeRange):
     """A filter, and the page to return."""
 
+    contains: Contains = ""
     limit: Limit = 100
     cursor: Cursor = ""
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
@@ -84,7 +88,8 @@ class Count(Output):
 async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage:
     """List the pending events due in [start, end), in order of due time."""
     partitions = await call.partitions(Action.READ, topic)
-    where, (rows, nbytes) = _where(call, query), share(query.limit, partitions)
+    where = _where(call, query)
+    rows, nbytes = share(MAX_PAGE_EVENTS if query.contains else query.limit, partitions)
 
     async def read(partition: int, after: Place | None) -> Chunk[Place, Event]:
         page = await call.session.list_pending(
@@ -100,7 +105,8 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
             return Event(**fields, state="pending", partition=partition)
 
         for i, place in enumerate(zip(batch.due, page.offsets.cast("q"), strict=True)):
-            chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
+            if has_text(batch, i, query.contains):
+                chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
         return chunk
 
     return EventPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))

@@ -8,13 +8,16 @@ from functools import partial
 from typing import Final
 
 import trio
+from msgspec.structs import replace
 
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.stateless import ReplayPage
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
     MAX_PAGE_EVENTS,
+    Contains,
     Cursor,
     Event,
     Limit,
@@ -23,6 +26,7 @@ from chronosdb.node.frontends.http.models import (
     Output,
     TimeRange,
     event_fields,
+    has_text,
     time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
@@ -42,10 +46,16 @@ class ReplayQuery(TimeRange):
     """The order, the range and the page. With `by=offset`, `start` and `end` are offsets."""
 
     by: ReplayBy = "offset"
+    newest_first: bool = False
     partition: m.PartitionId | None = None
+    contains: Contains = ""
     limit: Limit = 100
     cursor: Cursor = ""
     max_payload: MaxPayload = limits.MAX_PAYLOAD_BYTES
+
+    def __post_init__(self) -> None:
+        if self.newest_first and self.by != "fired":
+            raise InvalidArgument("newest_first needs by=fired")
 
 
 class ReplayedEvent(Event):
@@ -73,26 +83,58 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         partitions = [query.partition]
     start, end = (_bound(query, name, call.now_ms()) for name in ("start", "end"))
     key = query.raw_key()
-    rows, nbytes = share(MAX_PAGE_EVENTS if key else query.limit, partitions)
-    credit = min(nbytes, rows * _TYPICAL_EVENT_BYTES)
+    rows, nbytes = share(MAX_PAGE_EVENTS if key or query.contains else query.limit, partitions)
+    credit = nbytes if query.newest_first else min(nbytes, rows * _TYPICAL_EVENT_BYTES)
 
     async def read(index: int, place: m.ReplayPlace | None) -> Chunk[m.ReplayPlace, ReplayedEvent]:
         # The key is filtered here, so that the cursor also advances past other keys.
         request = m.Replay(0, 0, topic, index, query.by, start, end, None, False, place, credit)
-        page = await call.session.read_replay(request)
+        if query.newest_first:
+            page = await _read_last(call, request, rows)
+        else:
+            page = await call.session.read_replay(request)
         found: deque[Row[m.ReplayPlace, ReplayedEvent]] = deque()
         for frame in page.frames:
             events, batch = ReplayChunk(frame, query.by, index), EventBatch(frame.batch)
             for i in range(batch.count):
                 place = events.place_after(i, page.start)
-                if key is None or key == batch.key(i):
+                if key in {None, batch.key(i)} and has_text(batch, i, query.contains):
                     order = 0 if query.by == "offset" else events.times[i]
                     convert = partial(_event, events, batch, i, query.max_payload)
-                    found.append(Row(order, place, len(batch.body(i)), convert))
+                    row = Row(order, place, len(batch.body(i)), convert)
+                    if query.newest_first:
+                        row.order, row.after = -order, replace(place, until=place.at - 1, at=0)
+                    found.append(row)
             await trio.lowlevel.checkpoint()
+        if query.newest_first:
+            found.reverse()
+            below = replace(page.start, until=page.start.at, at=0)
+            return Chunk(found, None if page.ended else below, replace(page.start, at=0))
         return Chunk(found, None if page.ended else place, page.start)
 
     return ReplayedPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))
+
+
+async def _read_last(call: Call, request: m.Replay, rows: int) -> ReplayPage:
+    """Read up to `rows` fired events that end at the `until` of the request's place.
+
+    The page has `ended` if no earlier event is in the request's range.
+    """
+    read = call.session.read_replay
+    # Retention may have deleted the oldest events since the previous page.
+    first = (await read(replace(request, place=None, credit=1))).start
+    until, topic = first.until, first.topic
+    if request.place is not None:
+        until, topic = min(until, request.place.until), request.place.topic
+    elif request.end is not None:
+        until = (await read(replace(request, start=request.end, end=None, credit=1))).start.at
+    while True:
+        window = m.ReplayPlace(until, max(first.at, until - rows), 0, topic)
+        page = await read(replace(request, place=window))
+        positions = [at for frame in page.frames for at in frame.positions.cast("q")]
+        if page.ended or rows == 1 or until - 1 in positions:
+            return ReplayPage(page.start, page.frames, ended=window.at == first.at)
+        rows = max(1, min(rows - 1, len(positions)))  # The window exceeded the request's credit.
 
 
 def _bound(query: ReplayQuery, name: str, now_ms: int) -> int | None:

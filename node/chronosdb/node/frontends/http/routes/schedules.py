@@ -95,6 +95,8 @@ class Schedule(Content):
     put_ts: int
     next_ts: int | None
     next_runs: list[int]
+    last_ts: int | None
+    last_id: str | None
     warning: str | None
     expires_after_ms: int | None
     overlap: str
@@ -189,7 +191,7 @@ async def trigger_schedule(call: Call, name: Name) -> Triggered:
 async def _shown(
     call: Call, schedule: m.Schedule, wanted: Runs, max_payload: int = limits.MAX_PAYLOAD_BYTES
 ) -> Schedule:
-    spec, runs = schedule.spec, []
+    spec, runs, last_ms = schedule.spec, [], schedule.last_ms
     if wanted.runs and schedule.next_ms is not None:
         await trio.lowlevel.checkpoint()
         with suppress(NotFound):  # The schedule was just deleted.
@@ -205,6 +207,8 @@ async def _shown(
         put_ts=schedule.put_ms,
         next_ts=schedule.next_ms,
         next_runs=runs,
+        last_ts=last_ms,
+        last_id=None if last_ms is None else f"{schedule.name}/{schedule.generation}/{last_ms}",
         warning=interval_warning(spec.timetable.every_ms, spec.timetable.tz, call.now_ms()),
         expires_after_ms=spec.expires_after_ms,
         overlap="skip" if spec.skip_overlap else "allow",

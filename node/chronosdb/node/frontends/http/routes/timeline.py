@@ -1,9 +1,10 @@
-"""The endpoint behind the dashboard's first screen."""
+"""The endpoints behind the dashboard's first screen."""
 
 from __future__ import annotations
 
 from typing import Final
 
+from chronosdb.node.api.operations.cluster import History
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import Input, Name
@@ -25,3 +26,9 @@ async def get_timeline(call: Call, query: TimelineQuery) -> m.Timeline:
     The figures come from counters, and are collected at most every two seconds.
     """
     return await call.session.timeline(query.topic)
+
+
+@routes.get("/history")
+async def get_history(call: Call, query: TimelineQuery) -> History:
+    """Get the last hour's rates, failures and lateness. A node's share is lost when it restarts."""
+    return await call.session.history(query.topic)
