@@ -12,6 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from chronosdb.sched import Recurrence, RecurrenceError
+from chronosdb.sched.cron import CronPattern
 from chronosdb.sched.local_time import Fold, Gap
 from chronosdb.sched.recurrence import TIME_MAX_MS
 from chronosdb.sched.zones import zone
@@ -226,3 +227,21 @@ def test_jitter_is_stable_across_versions():
     rule = Recurrence(start_ms=0, every_ms=60_000, jitter_ms=10_000)
     delays = [rule.due_ms("backup", n * 60_000) - n * 60_000 for n in range(4)]
     assert delays == [1_262, 2_715, 8_831, 1_445]
+
+
+@pytest.mark.parametrize("cron", ["* * 2 * 3 0L", "30 2 * 3 0L"])
+def test_a_rule_that_matches_only_skipped_times_ends_after_fifty_years(cron, monkeypatch):
+    matches, starts = CronPattern.matches, []
+    monkeypatch.setattr(CronPattern, "matches", lambda p, at: starts.append(at) or matches(p, at))
+    assert list(Recurrence(0, cron, tz="Europe/Berlin").after(ms("2030-01-01"))) == []
+    assert starts[1:3] == [
+        dt.datetime.fromisoformat(f"{d}T03") for d in ("2030-03-31", "2031-03-30")
+    ]
+    assert starts[-1].year == 2080
+
+
+@pytest.mark.parametrize("gap", ["skip", "shift"])
+def test_a_search_hours_away_from_a_clock_change_takes_no_extra_steps(gap):
+    rule = Recurrence(0, "* * * * * *", tz="Europe/Berlin", gap=gap)
+    now_ms = ms("2030-03-31T12:00")
+    assert now_ms + 1000 in islice(rule.search(now_ms), 2)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 import datetime as dt
 import heapq
-from collections.abc import Iterable, Iterator
-from itertools import groupby
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator
 from typing import Final, Literal
 from zoneinfo import ZoneInfo
 
@@ -17,42 +17,84 @@ from zoneinfo import ZoneInfo
 Gap = Literal["skip", "shift"]
 #: Which of its two instants a time in the fold means.
 Fold = Literal["first", "last", "both"]
+#: Returns the local times that a rule matches, from the given one on.
+Matches = Callable[[dt.datetime], Iterator[dt.datetime]]
 
 _EPOCH: Final = dt.datetime(1970, 1, 1)  # noqa: DTZ001 - local times have no zone here
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
+_SECOND: Final = dt.timedelta(seconds=1)
 _DAY: Final = dt.timedelta(days=1)
+#: As long as cronsim searches for a match.
+_SEARCH_YEARS: Final = 50
 
 
 def instants(
-    local_times: Iterable[dt.datetime], zone: ZoneInfo, gap: Gap, fold: Fold
-) -> Iterator[int]:
-    """Convert ascending local times to Unix times in ms, in order and without duplicates."""
-    return (instant for instant, _ in groupby(_ordered(local_times, zone, gap, fold)))
+    matches: Matches, after_ms: int, zone: ZoneInfo, gap: Gap, fold: Fold
+) -> Iterator[int | None]:
+    """Yield the distinct instants of the matching local times after `after_ms`, in order.
+
+    None is yielded for each local time that is examined, so that a caller can pause the search.
+    """
+    local_times = matches(_earliest_local(after_ms, zone))
+    if gap == "skip":
+        local_times = _outside_gaps(matches, local_times, zone)
+    for instant in _ordered(local_times, zone, gap, fold):
+        if instant is None or instant > after_ms:
+            after_ms = instant or after_ms
+            yield instant
 
 
-def earliest_local(instant_ms: int, zone: ZoneInfo) -> dt.datetime:
-    """Return a local time no later than any that the zone's clocks show after `instant_ms`.
+def _earliest_local(instant_ms: int, zone: ZoneInfo) -> dt.datetime:
+    """Return a local time no later than any that means an instant after `instant_ms`.
 
-    Clocks can go back, so this uses the smallest UTC offset within a day of that moment. It assumes
-    that no clock change exceeds a day, and that no two changes fall within one day.
+    A clock change reorders local times for its own length before and after it. This assumes that no
+    change exceeds a day, and that no two changes fall within two days.
     """
     utc = _EPOCH + dt.timedelta(seconds=instant_ms // 1000)
-    return utc + min(_offset(utc + days * _DAY, zone) for days in (-1, 0, 1))
+    change = abs(_offset(utc + _DAY, zone) - _offset(utc - _DAY, zone))
+    return utc + min(_offset(utc - change, zone), _offset(utc + change, zone))
+
+
+def _outside_gaps(
+    matches: Matches, local_times: Iterator[dt.datetime], zone: ZoneInfo
+) -> Iterator[dt.datetime]:
+    """Jump over each gap in one step, and end if only gaps match for `_SEARCH_YEARS`."""
+    since_year = None
+    while (local := next(local_times, None)) is not None:
+        if gap_s := _gap_s(local, zone):
+            since_year = since_year or local.year
+            if local.year > since_year + _SEARCH_YEARS:
+                return
+            local_times = matches(_gap_end(local, gap_s, zone))
+        else:
+            since_year = None
+            yield local
+
+
+def _gap_s(local: dt.datetime, zone: ZoneInfo) -> int:
+    """Return the length of the gap that contains a local time, or 0."""
+    return max(0, _utc_ms(local, zone, fold=0) - _utc_ms(local, zone, fold=1)) // 1000
+
+
+def _gap_end(local: dt.datetime, gap_s: int, zone: ZoneInfo) -> dt.datetime:
+    seconds = bisect_left(range(gap_s), True, key=lambda s: not _gap_s(local + s * _SECOND, zone))
+    return local + seconds * _SECOND
 
 
 def _ordered(
     local_times: Iterable[dt.datetime], zone: ZoneInfo, gap: Gap, fold: Fold
-) -> Iterator[int]:
+) -> Iterator[int | None]:
     # Around a clock change the order of local times is not that of their instants: an instant waits
     # until no later local time can come before it.
     waiting: list[int] = []
     for local in local_times:
         # PEP 495: fold=0 reads a local time by the offset before a change, fold=1 by the one after.
         before, after = _utc_ms(local, zone, fold=0), _utc_ms(local, zone, fold=1)
-        while waiting and waiting[0] < min(before, after):
-            yield heapq.heappop(waiting)
         for instant in _chosen(before, after, gap, fold):
             heapq.heappush(waiting, instant)
+        while waiting and waiting[0] <= min(before, after):
+            yield heapq.heappop(waiting)
+        yield None
     yield from sorted(waiting)
 
 

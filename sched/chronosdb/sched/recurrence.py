@@ -14,7 +14,7 @@ from typing import Final, get_args
 
 from chronosdb.sched.cron import CronPattern
 from chronosdb.sched.errors import RecurrenceError
-from chronosdb.sched.local_time import Fold, Gap, earliest_local, instants
+from chronosdb.sched.local_time import Fold, Gap, instants
 from chronosdb.sched.zones import zone
 
 EVERY_MIN_MS: Final = 1_000
@@ -59,12 +59,16 @@ class Recurrence:
 
     def after(self, after_ms: int) -> Iterator[int]:
         """Iterate over the distinct occurrences after `after_ms`, in order; possibly forever."""
+        return (found for found in self.search(after_ms) if found is not None)
+
+    def search(self, after_ms: int) -> Iterator[int | None]:
+        """Iterate like `after`, and also yield None between the short steps of the search."""
         end_ms = TIME_MAX_MS if self.end_ms is None else self.end_ms
         from_ms = max(after_ms, self.start_ms - 1)
         if from_ms >= end_ms:
             return iter(())
         found = self._by_interval(from_ms) if self.cron is None else self._by_cron(from_ms)
-        return takewhile(lambda occurrence: occurrence < end_ms, found)
+        return takewhile(lambda occurrence: occurrence is None or occurrence < end_ms, found)
 
     def due_ms(self, name: str, occurrence: int) -> int:
         """Return the due time of a schedule's occurrence, delayed by its deterministic jitter."""
@@ -78,12 +82,10 @@ class Recurrence:
         passed = (after_ms - self.start_ms) // self.every_ms + 1
         return count(self.start_ms + passed * self.every_ms, self.every_ms)
 
-    def _by_cron(self, after_ms: int) -> Iterator[int]:
+    def _by_cron(self, after_ms: int) -> Iterator[int | None]:
         assert self.cron is not None
-        where = zone(self.tz)
-        local_times = CronPattern(self.cron).matches(earliest_local(after_ms, where))
-        found = instants(local_times, where, self.gap, self.fold)
-        return (occurrence for occurrence in found if occurrence > after_ms)
+        matches = CronPattern(self.cron).matches
+        return instants(matches, after_ms, zone(self.tz), self.gap, self.fold)
 
 
 def _check_word(name: str, value: str, known: tuple[str, ...]) -> None:

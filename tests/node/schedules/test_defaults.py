@@ -116,3 +116,11 @@ def test_a_misleading_rule_is_refused_unless_it_is_stored():
     with pytest.raises(InvalidArgument, match="--every"):
         complete_timetable(timetable)
     assert complete_timetable(timetable, stored=timetable) == timetable
+
+
+async def test_a_rule_whose_times_are_all_skipped_is_answered(clock):
+    async with schedules(clock) as (api, put):
+        rule = {"cron": "* * 2 * 3 0L", "tz": "Europe/Berlin"}
+        assert await api.preview(**rule) == []
+        with pytest.raises(InvalidArgument, match="never occurs"):
+            await put(b"", **rule)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import Any
 
 import pytest
-import trio
 from trio.testing import MockClock
 
 from chronosdb.node.broker.router import Router
@@ -285,21 +284,6 @@ async def test_an_invalid_schedule_is_rejected_with_the_reason(
         with pytest.raises(InvalidArgument, match=complaint):
             await one.put(**facts)
         assert (await one.client.call(m.ListSchedules, "")).schedules == []
-
-
-async def test_a_schedule_that_never_occurs_holds_up_nothing(clock: MockClock) -> None:
-    """Searching for an hour that daylight saving skips every year takes seconds."""
-    async with owner(clock) as one:
-        await one.put(every_ms=SECOND_MS)
-        never, request = spec(cron="30 2 * 3 0L", tz="Europe/Berlin"), one.client.number()
-        with one.node.threads.held("next"):
-            await one.client.post(m.PutSchedule(request, "never", never, False))
-            with trio.move_on_after(1) as timeout:  # The search runs in a thread.
-                await one.client.reply(request)
-            assert timeout.cancelled_caught
-            assert len(await one.receive_for(10 * SECOND_MS + 500)) == 11
-        with pytest.raises(InvalidArgument, match="never occurs"):
-            await one.client.reply(request)
 
 
 async def test_a_schedule_needs_its_topic(clock: MockClock) -> None:

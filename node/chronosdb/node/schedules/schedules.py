@@ -42,7 +42,7 @@ from chronosdb.raft import (
     ResumeSchedule,
     ScheduleInfo,
 )
-from chronosdb.sched.recurrence import JITTER_MAX_MS
+from chronosdb.sched.recurrence import JITTER_MAX_MS, Recurrence
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
@@ -56,6 +56,7 @@ _REPLACED_MAX: Final = 1_000
 #: How long a new scheduler may delay publishing to finish its predecessor's changes.
 _FINISH_S: Final = 3.0
 _RETRY_S: Final = 0.1
+_SEARCH_TURN_S: Final = 0.001
 #: Only changes this recent are finished.
 _RECENT_MS: Final = 60_000
 
@@ -90,6 +91,7 @@ class Schedules:
         self._delayed = deque[tuple[ScheduleInfo, int]](maxlen=_REPLACED_MAX)
         #: The next occurrence of the cron rules that were checked lately.
         self._occurring: dict[m.Timetable, int] = {}
+        self._searching = trio.StrictFIFOLock()
         #: The caller must run this alongside the broker.
         self.scheduler = Scheduler(env, metadata, broker, leadership, fanout)
         self.scheduler.on_replaced = lambda info, since_ms: self._replaced.append((info, since_ms))
@@ -169,9 +171,24 @@ class Schedules:
             rule = Plan.of(await self._broker.lookup(partial(self._info, source))).rule
         else:
             rule = rule_of(complete_timetable(source), now_ms)
-        found = rule.after(now_ms if after_ms is None else after_ms)
-        # Use a thread: searching a rule that rarely occurs is slow.
-        return await self._env.threads.run(list, islice(found, count))
+        return await self._search(rule, now_ms if after_ms is None else after_ms, count)
+
+    async def _search(self, rule: Recurrence, after_ms: int, count: int) -> list[int]:
+        """Find a rule's next occurrences. Searches take turns, one per turn of the event loop."""
+        found: list[int] = []
+        steps = rule.search(after_ms)
+        while True:
+            async with self._searching:
+                until_s = trio.current_time() + _SEARCH_TURN_S
+                for step in steps:
+                    if step is not None:
+                        found.append(step)
+                    if len(found) >= count:
+                        return found[:count]
+                    if trio.current_time() >= until_s:
+                        break
+                else:
+                    return found
 
     async def _put(self, request: m.PutSchedule, caller: ScheduleCaller | None) -> m.ScheduleReply:
         name, spec, paused = request.name, request.spec, request.paused
@@ -218,16 +235,14 @@ class Schedules:
         now_ms = self._env.clock.now_ms()
         if self._occurring.get(spec.timetable, 0) > now_ms:
             return
-        upcoming = rule_of(spec.timetable, now_ms).after(now_ms)
-        # Use a thread: an hour that daylight saving always skips is searched in all future years.
-        if (first_ms := await self._env.threads.run(next, upcoming, None)) is None:
+        if not (upcoming := await self._search(rule_of(spec.timetable, now_ms), now_ms, 1)):
             raise InvalidArgument(
                 f"schedule {name!r} never occurs from now on: check its dates and end time"
             )
         if len(self._occurring) >= _RULES_MAX:
             self._occurring.clear()
         if spec.timetable.cron is not None:  # An interval's occurrences depend on when it is put.
-            self._occurring[spec.timetable] = first_ms
+            self._occurring[spec.timetable] = upcoming[0]
 
     def check_max_delay(self, topic: str, max_delay_ms: int) -> None:
         """Raise InvalidArgument if a topic's new `max_delay_ms` is too low for its schedules."""
