@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import h2.connection
+import h2.events
 import pytest
 import trio
 import trio.testing
@@ -20,8 +22,6 @@ STRANGE_PATH = bytes((0, 0, 9, 1, 5, 0, 0, 0, 1)) + b"\x82\x04\x02\xff\xfe\x86\x
 @pytest.mark.parametrize(
     "request_bytes",
     [
-        pytest.param(UPGRADE % b"A", id="invalid base64"),
-        pytest.param(UPGRADE % b"AAAA", id="truncated settings"),
         pytest.param(PREFACE + NO_SETTINGS + STRANGE_PATH, id="binary path"),
         pytest.param(b"\0" * 100, id="no HTTP at all"),
     ],
@@ -39,6 +39,34 @@ async def test_a_malformed_request_closes_only_its_connection(
                 while await stream.receive_some():
                     pass
         assert await http_get(address, "/health") == (200, "OK")
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("settings", [b"", b"A", b"AAAA"])
+async def test_an_upgrade_to_http2_is_declined(settings):
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            await stream.send_all(UPGRADE % settings)
+            assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.soak
+async def test_a_long_http2_connection_gets_every_response():
+    async with trio.open_nursery() as nursery:
+        [url] = await nursery.start(server.serve, server.NodeEndpoints(), "127.0.0.1:0")
+        client = h2.connection.H2Connection()
+        client.initiate_connection()
+        headers = {":method": "GET", ":scheme": "http", ":authority": "a", ":path": "/health"}
+        async with await trio.open_tcp_stream("127.0.0.1", int(url.rpartition(":")[2])) as stream:
+            for _ in range(1010):
+                number, events = client.get_next_available_stream_id(), []
+                client.send_headers(number, headers.items(), end_stream=True)
+                while not any(isinstance(event, h2.events.StreamEnded) for event in events):
+                    await stream.send_all(client.data_to_send())
+                    events = client.receive_data(data := await stream.receive_some())
+                    assert data
         nursery.cancel_scope.cancel()
 
 

@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import logging
+import sys
 from abc import ABC, abstractmethod
 from collections.abc import Callable
 from contextlib import closing
 from types import SimpleNamespace
 from typing import Any, Final, TypeAlias, cast
 
+import hypercorn.protocol
 import hypercorn.trio.run
 import trio
 from hypercorn.config import Config as HypercornConfig
 from hypercorn.events import Closed, Event, RawData
+from hypercorn.protocol.h11 import H11Protocol
 from hypercorn.trio.tcp_server import TCPServer
 from typing_extensions import override
 
@@ -202,7 +205,17 @@ class _Connection(TCPServer):
                 await self.protocol.handle(Closed())
 
 
-# Hypercorn has no setting for the connection class.
+class _Http1(H11Protocol):
+    """HTTP/1.1 that declines `Upgrade: h2c`, which RFC 9113 deprecates."""
+
+    @override
+    async def _check_protocol(self, event: Any) -> None:
+        if event.method == b"PRI":  # A client that speaks HTTP/2 from the start.
+            await super()._check_protocol(event)
+
+
+# Hypercorn has no setting for these classes.
+hypercorn.protocol.H11Protocol = _Http1  # type: ignore[attr-defined]
 hypercorn.trio.run.TCPServer = _Connection  # type: ignore[attr-defined]
 
 
@@ -235,6 +248,8 @@ async def serve(
     listeners = await open_listeners(*split_address(address))
     config.bind = [f"fd://{listener.socket.detach()}" for listener in listeners]
     config.h11_max_incomplete_size = 64 * 1024  # A cursor grows with the partition count.
+    # At this count, Hypercorn closes an HTTP/2 connection without sending its open responses.
+    config.keep_alive_max_requests = sys.maxsize
     config.accesslog = None
     config.errorlog = None
     config.graceful_timeout = 0.5
