@@ -1,5 +1,6 @@
 """Logs where space cannot be reserved, a quota applies, or descriptors run out."""
 
+import ctypes
 import errno
 import os
 import struct
@@ -78,3 +79,13 @@ def test_running_out_of_descriptors_is_not_corruption(monkeypatch):
     assert log.corruption is None
     monkeypatch.undo()
     assert log.read(0) == first
+
+
+def test_a_forbidden_quota_call_is_reported_once(monkeypatch, caplog):
+    def forbidden(*_):
+        ctypes.set_errno(errno.EPERM)
+        return -1
+
+    monkeypatch.setattr(quota, "_LIBC", SimpleNamespace(syscall=forbidden))
+    assert quota.quotas_left(0) == []
+    assert caplog.text.count("quotactl_fd") == 1
