@@ -6,9 +6,11 @@ import datetime as dt
 import ipaddress
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
@@ -31,7 +33,7 @@ class Issued:
 
 
 class Chain(NamedTuple):
-    """A file's first certificate in DER format, and when all of its certificates are valid."""
+    """A file's first certificate in DER format, and when its chain is valid."""
 
     leaf: bytes
     starts_ms: int
@@ -53,11 +55,29 @@ def host_names(pem: bytes) -> frozenset[str]:
     return frozenset(name.lower() for name in names.get_values_for_type(x509.DNSName))
 
 
-def read_chain(pem: bytes) -> Chain:
-    """Parse a certificate and its intermediates, or raise ValueError."""
-    chain = x509.load_pem_x509_certificates(pem)
+def read_chain(pem: bytes, roots: Sequence[bytes] = ()) -> Chain:
+    """Parse a certificate and its intermediates, or raise ValueError.
+
+    Clients stop at the first issuer that they trust, so the validity of a cross-certificate does not
+    count. One is recognized by having the key of one of the `roots` (in DER format), or by having
+    expired before the first certificate was issued.
+    """
+    leaf, *issuers = x509.load_pem_x509_certificates(pem)
+
+    def is_needed(issuer: x509.Certificate) -> bool:
+        der = serialization.Encoding.DER
+        try:
+            key = issuer.public_key().public_bytes(
+                der, serialization.PublicFormat.SubjectPublicKeyInfo
+            )
+        except UnsupportedAlgorithm:
+            return True
+        is_crossed = issuer.public_bytes(der) not in roots and any(key in root for root in roots)
+        return not is_crossed and issuer.not_valid_after_utc > leaf.not_valid_before_utc
+
+    chain = [leaf, *takewhile(is_needed, issuers)]
     return Chain(
-        chain[0].public_bytes(serialization.Encoding.DER),
+        leaf.public_bytes(serialization.Encoding.DER),
         int(max(one.not_valid_before_utc for one in chain).timestamp()) * 1000,
         int(min(one.not_valid_after_utc for one in chain).timestamp()) * 1000,
     )
@@ -90,7 +110,7 @@ class Authority:
         own = [one for one in listed if one.public_key() == key.public_key()]
         if not own or not isinstance(key, ec.EllipticCurvePrivateKey | rsa.RSAPrivateKey):
             raise InvalidArgument("the CA's key is not the EC or RSA key of the CA's certificate")
-        self._name, self._key = own[0].subject, key
+        self._name, self._key, self._key_id = own[0].subject, key, _key_id(own[0])
         self._now = dt.datetime.fromtimestamp(now_ms // 1000, dt.UTC)
         self.expires = min(self._now + dt.timedelta(days), own[0].not_valid_after_utc)
         if self.expires <= self._now:
@@ -114,7 +134,7 @@ class Authority:
         for extension in (
             x509.SubjectAlternativeName(names),
             x509.ExtendedKeyUsage([usage]),
-            x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key()),
+            x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(self._key_id),
         ):
             builder = builder.add_extension(extension, critical=False)
         return _to_pem(builder.issuer_name(self._name).sign(self._key, hashes.SHA256()), key)
@@ -129,6 +149,14 @@ def hosts_of(pem: bytes) -> list[str]:
         for name in extension.value
         if isinstance(name, x509.DNSName | x509.IPAddress)
     ]
+
+
+def _key_id(ca: x509.Certificate) -> x509.SubjectKeyIdentifier:
+    """Return the identifier that a CA's certificates must repeat. Tools derive it differently."""
+    try:
+        return ca.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
+    except x509.ExtensionNotFound:
+        return x509.SubjectKeyIdentifier.from_public_key(ca.public_key())
 
 
 def _builder(

@@ -94,3 +94,15 @@ def test_a_refused_certificate_changes_nothing(tmp_path: Path, words: list[str])
     before = contents(tmp_path)
     assert cert(tmp_path, *words) is not Exit.OK
     assert contents(tmp_path) == before
+
+
+@pytest.mark.parametrize("has_chown", [True, False])
+def test_a_renewal_reaches_whoever_has_mounted_the_file(tmp_path, monkeypatch, has_chown):
+    init(tmp_path, "n1=10.0.0.1:9001")
+    if not has_chown:
+        monkeypatch.delattr("os.chown")
+    path = tmp_path / "n1.pem"
+    before = path.read_bytes()
+    with path.open("rb") as mounted:
+        assert cert(tmp_path, "n1") == 0
+        assert mounted.read() == path.read_bytes() != before

@@ -7,6 +7,7 @@ from typing import Any
 import pytest
 
 from chronosdb.node.configuration.config import Address, Config, ConfigError
+from chronosdb.node.datadir.admin_token import read_admin_token
 from chronosdb.node.datadir.bootstrap import (
     bootstrap,
     bootstrap_record_path,
@@ -179,3 +180,9 @@ def test_a_secret_that_cannot_be_used_is_refused(content: bytes | None, says: st
         host.disk.write_file_atomic("/s", content)
     with pytest.raises(ConfigError, match=says):
         read_secret(host.env, Config(cluster_secret_file="/s"))
+
+
+def test_a_token_that_is_given_instead_of_its_path_is_not_printed():
+    with pytest.raises(ConfigError, match="takes the path of a file") as caught:
+        read_admin_token(MemoryDisk(), "0123456789abcdef" * 4)
+    assert "0123" not in str(caught.value)

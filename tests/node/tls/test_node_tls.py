@@ -141,3 +141,21 @@ async def test_a_bad_tls_argument_never_means_plaintext(autojump_clock, tls) -> 
     async with broker(autojump_clock) as node:
         with pytest.raises(InvalidArgument):
             await problems(node, tls)
+
+
+async def test_a_mounted_file_that_was_replaced_is_reported(autojump_clock, pki) -> None:
+    async with await trio.open_file(pki.cert) as file:
+        # Like a bind mount, this path follows the inode.
+        settings = pki.settings | {"tls_cert": f"/proc/self/fd/{file.fileno()}"}
+        async with broker(autojump_clock, **settings) as node:
+            await trio.Path(pki.cert).unlink()
+            await trio.sleep(1.5)
+            found = await problems(node, pki.ca)
+            assert "restart the container" in found["certificate_not_reloaded"]
+
+
+def test_a_key_that_is_given_instead_of_its_path_is_not_printed(pki) -> None:
+    settings = pki.settings | {"tls_key": Path(pki.key).read_text()}
+    with pytest.raises(ConfigError, match="take a path") as caught:
+        NodeTls(Environment(), Config(**settings))
+    assert "BEGIN" not in str(caught.value)

@@ -194,12 +194,24 @@ def replace_files(directory: Path, files: Mapping[str, str]) -> list[Path]:
             # A node must still be able to read a key that root has renewed.
             with suppress(FileNotFoundError, PermissionError):
                 old = path.stat()
-                os.chown(draft, old.st_uid, old.st_gid)
+                if hasattr(os, "chown"):  # Windows has no such owners.
+                    os.chown(draft, old.st_uid, old.st_gid)
                 draft.chmod(old.st_mode)
-        return [draft.replace(path) for path, draft in drafts.items()]
+        return [_install(draft, path) for path, draft in drafts.items()]
     finally:
         for draft in drafts.values():
             draft.unlink(missing_ok=True)
+
+
+def _install(draft: Path, path: Path) -> Path:
+    """Overwrite an existing file if possible: a container that mounts it would miss a rename."""
+    with suppress(FileNotFoundError, PermissionError):
+        if not path.is_symlink() and path.stat().st_nlink == 1:
+            with path.open("r+b") as file:  # Keeps the file's blocks, so it needs no space.
+                file.write(draft.read_bytes())
+                file.truncate()
+            return path
+    return draft.replace(path)
 
 
 def node_file(plan: Plan, node: PlannedNode) -> str:

@@ -22,6 +22,13 @@ _WHY: Final = (
 )
 
 
+def unreadable(setting: str, path: str, error: OSError) -> ConfigError:
+    """Return the error for a secret's file. A value that may be the secret itself is left out."""
+    if len(path) < _SECRET_BYTES_MIN:
+        return ConfigError([f"cannot read {setting} {path}: {error.strerror}"])
+    return ConfigError([f"cannot read {setting}: {error.strerror}; it takes the path of a file"])
+
+
 def check_secret(host: str, secret: bytes) -> None:
     """Raise ConfigError if the secret is too short, or is missing for a non-loopback `host`."""
     if secret and len(secret) < _SECRET_BYTES_MIN:

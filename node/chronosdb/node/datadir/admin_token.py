@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from chronosdb.node.configuration.secret import unreadable
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.wal import Disk
 from chronosdb.wire.limits import MAX_TOKEN_CHARS
@@ -23,7 +24,7 @@ def read_admin_token(disk: Disk, path: str) -> str | None:
     try:
         token = decode_text(disk.read_file(path)).strip()
     except OSError as error:
-        raise ConfigError([f"cannot read admin_token_file {path}: {error.strerror}"]) from None
+        raise unreadable("admin_token_file", path, error) from None
     except ValueError:
         token = ""
     if not _CHARS_MIN <= len(token) <= MAX_TOKEN_CHARS:

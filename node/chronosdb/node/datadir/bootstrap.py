@@ -12,7 +12,7 @@ from hashlib import blake2b
 from typing import Final
 
 from chronosdb.node.configuration.config import Config, ConfigError
-from chronosdb.node.configuration.secret import check_secret, warn_of_byte_order_mark
+from chronosdb.node.configuration.secret import check_secret, unreadable, warn_of_byte_order_mark
 from chronosdb.node.configuration.setting_kinds import Nodes, show_nodes
 from chronosdb.node.datadir.bootstrap_record import (
     BootstrapRecord,
@@ -65,9 +65,7 @@ def read_secret(env: Environment, config: Config) -> bytes:
         try:
             secret = env.disk.read_file(config.cluster_secret_file).strip()
         except OSError as error:
-            raise ConfigError(
-                [f"cannot read cluster_secret_file {config.cluster_secret_file}: {error.strerror}"]
-            ) from None
+            raise unreadable("cluster_secret_file", config.cluster_secret_file, error) from None
         if not secret:
             raise ConfigError([f"cluster_secret_file {config.cluster_secret_file} is empty"])
     warn_of_byte_order_mark(config.cluster_secret_file, secret)

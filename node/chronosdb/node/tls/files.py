@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import logging
 import ssl
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
@@ -57,6 +58,9 @@ class TlsFiles:
         #: Why the files on disk are not in use, or "".
         self.reload_error = ""
         self._reloading = trio.Lock()
+        #: The files that have had a directory entry. One that was passed as a descriptor has none.
+        self._linked: set[str] = set()
+        self._hidden_renewal()
         try:
             self.current = self._newest = self._load(None)
         except InvalidArgument as error:
@@ -94,6 +98,19 @@ class TlsFiles:
                 return f"the certificate {self.cert} {invalidity}"
             self.current = self._newest
             logger.info("reloaded the TLS certificate %s", self.cert)
+        return await self._env.threads.run(self._hidden_renewal)
+
+    def _hidden_renewal(self) -> str:
+        """Report a file that is mounted on its own, and was replaced outside the container."""
+        for path in filter(None, (self.cert, self._key, self._ca)):
+            with suppress(OSError):
+                if Path(path).stat().st_nlink:
+                    self._linked.add(path)
+                elif path in self._linked:
+                    return (
+                        f"{path} is a mount of a file that was replaced; restart the container, and"
+                        " in future overwrite the file or mount its directory"
+                    )
         return ""
 
     def _load(self, previous: Loaded | None) -> Loaded:
@@ -105,12 +122,12 @@ class TlsFiles:
         digest = hashlib.sha256(b"\0".join(contents)).digest()
         if previous is not None and previous.digest == digest:
             return previous
+        peers = client_context(self._ca)
         try:
-            leaf, starts_ms, expires_ms = read_chain(contents[0])
+            leaf, starts_ms, expires_ms = read_chain(contents[0], peers.get_ca_certs(True))
         except ValueError:
             raise InvalidArgument(f"{self.cert} is not a certificate in PEM format") from None
         server = server_context(self._ca, self.cert, self._key)
-        peers = client_context(self._ca)
         workers = pinned_context(leaf, leaf if previous is None else self.current.leaf)
         return Loaded(
             digest, leaf, server, peers, workers, starts_ms, expires_ms, host_names(contents[0])
@@ -122,4 +139,8 @@ def _read(path: str) -> bytes:
         with Path(path).open("rb") as file:
             return file.read(_FILE_BYTES_MAX)
     except OSError as error:
+        if "-----BEGIN" in path:
+            raise InvalidArgument(
+                "tls_cert, tls_key and tls_ca take a path, not PEM text"
+            ) from None
         raise InvalidArgument(f"cannot read the TLS file {path}: {error.strerror}") from None
