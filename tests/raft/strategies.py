@@ -33,6 +33,7 @@ from chronosdb.raft import (
     SetNodeState,
     SetReplication,
     SwapAccount,
+    SwapWebhook,
     UpdateTopic,
 )
 
@@ -90,6 +91,7 @@ def commands() -> st.SearchStrategy[Command]:
             st.lists(st.integers(-1, 2), max_size=3).map(tuple),
         ),
         st.builds(SwapAccount, _topics, *[st.sampled_from([b"", b"a", b"b"])] * 2),
+        st.builds(SwapWebhook, _topics, _groups, *[st.sampled_from([b"", b"a"])] * 3),
         st.builds(UpdateTopic, _topics, st.integers(1, 2), st.just({}), _settings),
         st.builds(SetReplication, _topics, st.integers(-1, 9)),
         st.builds(RegisterIncarnation, _nodes, st.sampled_from(["h:1", ""]), st.integers(-1, 5)),

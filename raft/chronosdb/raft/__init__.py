@@ -48,6 +48,7 @@ from chronosdb.raft.machine.commands import (
     SetNodeState,
     SetReplication,
     SwapAccount,
+    SwapWebhook,
     UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode, encode
@@ -74,6 +75,7 @@ from chronosdb.raft.machine.view import (
     NodeState,
     ScheduleInfo,
     TopicInfo,
+    WebhookRecord,
 )
 from chronosdb.raft.options import Options
 from chronosdb.raft.outcomes import OnResult, Outcome
@@ -143,9 +145,11 @@ __all__ = [
     "Storage",
     "StorageCorruptError",
     "SwapAccount",
+    "SwapWebhook",
     "TopicInfo",
     "Transport",
     "UpdateTopic",
+    "WebhookRecord",
     "decode",
     "encode",
     "required_level",

@@ -41,6 +41,9 @@ SCHEDULE_MARKS_MAX = 256
 #: Users and roles together.
 ACCOUNTS_MAX = 10_000
 ACCOUNT_BYTES_TOTAL_MAX = 16 * 1024 * 1024
+#: Each webhook has a sender, and a listing of all of them fits one frame.
+WEBHOOKS_MAX = 1_000
+WEBHOOK_BYTES_MAX = 4 * 1024
 CLIENT_ID_CHARS_MAX = 128
 
 #: The largest integer that survives a trip through JSON; bounds times, sequences and settings.

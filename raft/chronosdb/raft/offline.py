@@ -17,7 +17,7 @@ from chronosdb.raft.disk.storage import Storage
 from chronosdb.raft.disk.store import Store
 from chronosdb.raft.errors import StorageCorruptError
 from chronosdb.raft.machine.state import ClusterState
-from chronosdb.raft.machine.view import ClusterView
+from chronosdb.raft.machine.view import ClusterView, WebhookRecord
 
 _EMPTY_ENTRY: Final = b"\x01"
 #: Log indexes are generations of schedules and groups, and versions that clients compare. The old
@@ -26,8 +26,11 @@ _INDEX_GAP: Final = 1_000_000_000
 
 
 def encode_view(view: ClusterView) -> bytes:
-    """Encode the cluster's metadata in the snapshot format. Safe in any thread."""
-    image: bytes = msgpack.packb(ClusterState.from_view(view).to_plain())
+    """Encode the metadata for a backup: a snapshot without webhooks' keys. Safe in any thread."""
+    webhooks = {name: WebhookRecord(one.definition) for name, one in view.webhooks.items()}
+    image: bytes = msgpack.packb(
+        ClusterState.from_view(replace(view, webhooks=webhooks)).to_plain()
+    )
     return image
 
 

@@ -54,6 +54,7 @@ COMMANDS: tuple[c.Command, ...] = (
     c.PutOwnedSchedule("nightly", "orders", b"definition", paused=True, now_ms=1, owner="alice"),
     c.ResumeOwnedSchedule("nightly", 2, "bob"),
     c.SwapAccount("user.alice", b"", b"record"),
+    c.SwapWebhook("t", "g", b"", b"definition", b"keys"),
     c.UpdateTopic("orders", 1, {}, {"max_attempts": 3}),
     c.PutClusterSettings({"replication": 3}),
     c.DeleteGroup("orders", "billing"),

@@ -300,6 +300,20 @@ class SwapAccount:
 
 
 @dataclass(frozen=True, slots=True)
+class SwapWebhook:
+    """Replace a group's webhook, only if its definition still equals `expected` (compare-and-set).
+
+    An empty definition stands for no webhook.
+    """
+
+    topic: str
+    group: str
+    expected: bytes
+    definition: bytes
+    keys: bytes = field(repr=False)
+
+
+@dataclass(frozen=True, slots=True)
 class Noop:
     """A read barrier: once it is applied, the local metadata includes every earlier commit."""
 
@@ -334,6 +348,7 @@ Command: TypeAlias = (
     | BumpEpochs
     | ScheduleCommand
     | SwapAccount
+    | SwapWebhook
     | Noop
 )
 

@@ -46,6 +46,7 @@ from chronosdb.raft.machine.commands import (
     SetNodeState,
     SetReplication,
     SwapAccount,
+    SwapWebhook,
     UpdateTopic,
 )
 
@@ -125,6 +126,7 @@ _OPS: dict[str, tuple[type[Command], tuple[_Kind, ...]]] = {
     "put_owned_schedule": (PutOwnedSchedule, (str, str, bytes, bool, int, str)),
     "resume_owned_schedule": (ResumeOwnedSchedule, (str, int, str)),
     "swap_account": (SwapAccount, (str, bytes, bytes)),
+    "swap_webhook": (SwapWebhook, (str, str, bytes, bytes, bytes)),
     "noop": (Noop, ()),
 }
 _OP_OF = {command: op for op, (command, _) in _OPS.items()}

@@ -36,6 +36,7 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     commands.RecordRuns: FeatureLevel.V2,
     commands.ResumeOwnedSchedule: FeatureLevel.V1,
     commands.SwapAccount: FeatureLevel.V1,
+    commands.SwapWebhook: FeatureLevel.V2,
     commands.UpdateTopic: FeatureLevel.V1,
 }
 

@@ -20,6 +20,7 @@ from chronosdb.raft.machine.commands import (
     ChangeVoters,
     Command,
     CreateTopic,
+    DeleteGroup,
     DeleteTopic,
     GroupCommand,
     NodeCommand,
@@ -33,6 +34,7 @@ from chronosdb.raft.machine.commands import (
     ScheduleCommand,
     SetReplication,
     SwapAccount,
+    SwapWebhook,
     UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode
@@ -47,6 +49,7 @@ from chronosdb.raft.machine.settings import CLUSTER_SETTINGS, Settings, frozen, 
 from chronosdb.raft.machine.topics import Topics, missing_topic
 from chronosdb.raft.machine.view import ClusterView
 from chronosdb.raft.machine.voters import Voters, change_problem
+from chronosdb.raft.machine.webhooks import Webhooks
 
 _IMAGE_VERSION = 4
 #: Image version -> defaults for the trailing fields it lacks: schedules, voters, settings.
@@ -74,6 +77,8 @@ class ClusterState:
         #: Invariant: every schedule's topic exists.
         self._schedules = Schedules()
         self._accounts = Accounts({})
+        #: Invariant: every webhook's group exists.
+        self._webhooks = Webhooks({})
         self._sessions = Sessions()
         #: Handlers by command type. Unlisted types are schedule commands.
         self._appliers: dict[type, Callable[[Any], Result]] = {
@@ -89,6 +94,7 @@ class ClusterState:
             PutClusterSettings: self._put_settings,
             BumpEpochs: self._bump_epochs,
             SwapAccount: self._swap_account,
+            SwapWebhook: lambda c: self._webhooks.swap(c, self._groups.view),
             Noop: lambda _: Result(Status.OK),
         }
         self._view: ClusterView | None = None
@@ -108,6 +114,7 @@ class ClusterState:
                 voters_base=self._voters.index,
                 settings=self._settings,
                 accounts=self._accounts.view,
+                webhooks=self._webhooks.view,
             )
         return self._view
 
@@ -123,6 +130,7 @@ class ClusterState:
         state._voters = Voters(view.voters_base, view.voters)
         state._settings = frozen(view.settings)
         state._accounts = Accounts(view.accounts)
+        state._webhooks = Webhooks(view.webhooks)
         return state
 
     def result_of(self, request: Request) -> Result | None:
@@ -161,12 +169,12 @@ class ClusterState:
         return result
 
     def _parts(self) -> tuple[object, ...]:
-        """Return the current topics, groups, nodes, schedules, accounts, voters and settings.
+        """Return the current parts of the metadata, such as its topics and its groups.
 
         Each is an immutable object, so a caller can detect a change by comparing with `is`.
         """
         parts = (self._topics, self._groups, self._nodes, self._schedules, self._accounts)
-        return (*(part.view for part in parts), self._voters, self._settings)
+        return (*(part.view for part in parts), self._webhooks.view, self._voters, self._settings)
 
     def _dispatch(self, command: Command) -> Result:
         return self._appliers.get(type(command), self._change_schedules)(command)
@@ -180,9 +188,12 @@ class ClusterState:
         if result.ok:
             self._groups.delete_of_topic(c.name)
             self._schedules.delete_of_topic(c.name)
+            self._webhooks.delete_of(c.name)
         return result
 
     def _change_groups(self, c: GroupCommand) -> Result:
+        if isinstance(c, DeleteGroup):
+            self._webhooks.delete_of(c.topic, c.group)
         return self._groups.apply(c, self._topics.get(c.topic), self._index, self.clock_ms)
 
     def _change_nodes(self, c: NodeCommand) -> Result:
@@ -254,7 +265,8 @@ class ClusterState:
             [self._voters.index, self._voters.names],
             dict(self._settings),
             # Omitted when empty, so that an upgrade can be rolled back until it is finalized.
-            *([dict(self._accounts.view)] if self._accounts.view else []),
+            *([dict(self._accounts.view)] if self._accounts.view or self._webhooks.view else []),
+            *([self._webhooks.to_plain()] if self._webhooks.view else []),
         ]
 
     def restore(self, plain: list[Any]) -> None:
@@ -267,8 +279,9 @@ class ClusterState:
             )
         rest += _EMPTY_SINCE[version]
         self.clock_ms, self._version, next_id, nodes, topics, groups, *rest = rest
-        sessions, schedules, (base, voters), cluster, *accounts = rest
-        self._accounts = Accounts(accounts[0] if accounts else {})
+        sessions, schedules, (base, voters), cluster, *optional = rest
+        self._accounts = Accounts(optional[0] if optional else {})
+        self._webhooks = Webhooks.from_plain(optional[1] if len(optional) > 1 else [])
         self._nodes = Nodes.from_plain(nodes)
         self._topics = Topics.from_plain(topics, next_id)
         self._groups = Groups.from_plain(groups)

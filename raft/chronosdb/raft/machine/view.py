@@ -151,6 +151,14 @@ class ScheduleInfo(NamedTuple):
         return (self.topic, self.definition, self.paused) == (topic, definition, paused)
 
 
+class WebhookRecord(NamedTuple):
+    """The webhook of a group."""
+
+    definition: bytes
+    #: Key material, which backups leave out.
+    keys: bytes = b""
+
+
 @dataclass(frozen=True, slots=True)
 class ClusterView:
     """The cluster's metadata. `version` is the log index of the last change."""
@@ -169,6 +177,8 @@ class ClusterView:
     settings: Settings = field(default_factory=dict)
     #: The encoded users and roles.
     accounts: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    #: Keyed by (topic, group).
+    webhooks: Mapping[tuple[str, str], WebhookRecord] = field(default_factory=dict, repr=False)
 
     def is_in_sync(self, node: str) -> bool:
         """Return whether all of a node's replicas are in sync, ignoring leaderless partitions."""
