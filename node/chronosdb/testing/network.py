@@ -158,6 +158,11 @@ class MemoryNetwork:
         await trio.lowlevel.checkpoint()
         raise ConnectionRefusedError(f"there is no host {host}:{port}")
 
+    async def resolve(self, host: str) -> list[str]:
+        """Raise OSError, because this network has no names."""
+        await trio.lowlevel.checkpoint()
+        raise OSError(f"there is no host {host}")
+
     async def connect(self, port: int | None = None) -> MemoryStream:
         """Connect to a port, by default the node's first. Raises ConnectionRefusedError."""
         listener = self._listeners.get(next(iter(self._listeners), 0) if port is None else port)

@@ -11,6 +11,7 @@ from typing import Any, Final, Literal
 
 import click
 
+from chronosdb.node.configuration.origins import ORIGINS, SUBNETS, Origin, Subnet
 from chronosdb.node.configuration.setting_kinds import (
     ADDRESS,
     ADDRESS_OR_NOTHING,
@@ -148,6 +149,28 @@ class Config:
         PATH_OR_NOTHING,
         "File with the token of the built-in user admin: at least 16 random characters, identical "
         "on all nodes. Setting it makes every client authenticate; see `chronos auth`.",
+    )
+    webhook_allow: tuple[Origin, ...] = setting(
+        "",
+        ORIGINS,
+        "Origins that webhooks may call, such as https://api.example.com, https://*.example.com or "
+        "http://127.0.0.1:*; identical on all nodes. Empty: no webhook is created or called.",
+    )
+    webhook_allow_net: tuple[Subnet, ...] = setting(
+        "",
+        SUBNETS,
+        "Private and loopback networks that webhooks may call, such as 10.2.0.0/16. Without it, an "
+        "origin in webhook_allow must resolve to a public address.",
+    )
+    webhook_ca: str = setting(
+        "", PATH_OR_NOTHING, "PEM file with CAs to trust for webhooks, besides the system's."
+    )
+    webhook_key_file: str = setting(
+        "",
+        PATH_OR_NOTHING,
+        "File from which new webhook secrets are derived, so that they survive a restore: at least "
+        "32 random characters, identical on all nodes. Empty: keys are kept with the metadata, but "
+        "not in backups.",
     )
     node_id: str = setting(
         "", NAME_OR_NOTHING, "This node's name. Empty: generated at the first start and kept."

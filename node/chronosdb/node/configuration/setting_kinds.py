@@ -35,6 +35,18 @@ class Kind:
     read: Callable[[str], Any]
     show: Callable[[Any], str] = str
     toml: type = str
+    #: Whether the value is a list: comma-separated text, a repeated flag or a TOML array.
+    is_list: bool = False
+
+    @classmethod
+    def list_of(cls, metavar: str, read: Callable[[str], Any]) -> Kind:
+        """Return the type of a list, given the parser of one item."""
+        return cls(
+            f"{metavar},...",
+            lambda text: tuple(map(read, text.replace(",", " ").split())),
+            lambda items: ",".join(map(str, items)),
+            is_list=True,
+        )
 
 
 @dataclass(frozen=True, slots=True)

@@ -40,7 +40,7 @@ def flag_layer(settings: Iterable[Setting], params: Mapping[str, Any]) -> Layer:
     return {
         one.key: Given(params[one.field], one.flag)
         for one in settings
-        if params.get(one.field) is not None
+        if params.get(one.field) not in {None, ()}
     }
 
 
@@ -95,7 +95,14 @@ def _option(one: Setting) -> click.Option:
     if one.kind.toml is bool:
         return click.Option(names, help=one.about, flag_value="true", type=str, default=None)
     about = f"{one.about}  [{one.kind.show(one.default) or 'none'}]"
-    return click.Option(names, help=about, metavar=one.kind.metavar, type=str, default=None)
+    return click.Option(
+        names,
+        help=about,
+        metavar=one.kind.metavar,
+        type=str,
+        default=None,
+        multiple=one.kind.is_list,
+    )
 
 
 def _is_foreign(name: str, value: str, known: Container[str]) -> bool:

@@ -81,6 +81,8 @@ class Setting:
     def _text(self, raw: Any) -> str:
         if isinstance(raw, str):
             return raw
+        if self.kind.is_list and isinstance(raw, (list, tuple)):
+            return ",".join(map(self._text, raw))
         is_zero = type(raw) is int and raw == 0 and self.kind in (DURATION, SIZE)
         if type(raw) is self.kind.toml or is_zero:
             return str(raw).lower()

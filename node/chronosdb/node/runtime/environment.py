@@ -57,6 +57,10 @@ class Network(Protocol):
         """Connect to an address; raise OSError if the connection fails."""
         ...
 
+    async def resolve(self, host: str) -> list[str]:
+        """Return a host's IP addresses, the preferred one first; raise OSError if it has none."""
+        ...
+
 
 @contextmanager
 def address_in_errors(address: str) -> Iterator[None]:
@@ -100,6 +104,11 @@ class TcpNetwork(Network):
         except (UnicodeError, OverflowError) as error:
             # Raised before connecting, for a malformed host ("n4..lan") or port (10**20).
             raise OSError(f"cannot connect to host {host!r}, port {port}: {error}") from error
+
+    @override
+    async def resolve(self, host: str) -> list[str]:
+        found = await trio.socket.getaddrinfo(host, None, type=trio.socket.SOCK_STREAM)
+        return list(dict.fromkeys(str(address[0]) for *_, address in found))
 
 
 # `wal` imports OsDisk and LevelKV on first use, which must not happen when this module is imported.

@@ -81,6 +81,10 @@ class _TlsNetwork(Network):
         return await self.plain.listen(host, port)
 
     @override
+    async def resolve(self, host: str) -> list[str]:
+        return await self.plain.resolve(host)
+
+    @override
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
         try:
             return await self._open_tls(host, port)
