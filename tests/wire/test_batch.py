@@ -3,6 +3,7 @@ from __future__ import annotations
 import tracemalloc
 from array import array
 
+import msgspec
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
@@ -191,6 +192,29 @@ BASE = Row(b"id", 5, b"k", b"m", b"p")
 )
 def test_duplicates_have_equal_bytes_and_absolute_times(other: Row, *, same: bool) -> None:
     left, right = EventBatch(encode_batch([BASE])), EventBatch(encode_batch([other]))
+    assert left.same_content(0, right, 0) is same
+    assert right.same_content(0, left, 0) is same
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "same"),
+    [
+        ({"traceparent": "a"}, {"traceparent": "b"}, True),
+        ({}, {"traceparent": "b", "tracestate": "c", "baggage": "d"}, True),
+        ({"traceparent": "a", "to": 1}, {"to": 1, "baggage": "b"}, True),
+        ({"traceparent": "a", "to": 1}, {"traceparent": "a", "to": 2}, False),
+        ({"traceparent": "a", "to": 1}, {"traceparent": "b", "to": True}, False),
+        ({"traceparent": "a"}, {"to": 1}, False),
+        ({"traceparent": "a"}, ["no map"], False),
+    ],
+)
+def test_trace_headers_are_not_content(first: object, second: object, *, same: bool) -> None:
+    left, right = (
+        EventBatch(
+            encode_batch([BASE._replace(meta=msgspec.msgpack.encode(meta) if meta else b"")])
+        )
+        for meta in (first, second)
+    )
     assert left.same_content(0, right, 0) is same
     assert right.same_content(0, left, 0) is same
 

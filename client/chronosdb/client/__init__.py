@@ -15,6 +15,8 @@ from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.lookup import ChangeResult
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
+from chronosdb.client.publishing.hooks import Publication, add_publish_hook
+from chronosdb.client.publishing.new_event import prepare_event
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.results import PublishResult, StoredEvent
@@ -24,7 +26,7 @@ from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
 from chronosdb.client.worker.supervisor import WorkerStatus
-from chronosdb.client.worker.worker import Worker
+from chronosdb.client.worker.worker import Worker, add_worker_middleware
 from chronosdb.wire.errors import (
     AuthError,
     ChronosError,
@@ -85,6 +87,7 @@ __all__ = [
     "NotLeader",
     "Overloaded",
     "ProtocolError",
+    "Publication",
     "PublishResult",
     "Reject",
     "Replay",
@@ -108,5 +111,8 @@ __all__ = [
     "Worker",
     "WorkerStatus",
     "WorkerStuck",
+    "add_publish_hook",
+    "add_worker_middleware",
     "connect",
+    "prepare_event",
 ]

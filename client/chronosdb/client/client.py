@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
@@ -45,6 +45,8 @@ from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import PendingFilter, cancel_where, count_pending, list_pending
 from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination, FirstAttempt
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
+from chronosdb.client.publishing.columns import check_events
+from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.publisher import partition_finder, partition_of, publish_events
@@ -242,7 +244,11 @@ class Client:
         )
         if replace:
             return (await self.publish_many(topic, [event], acks=acks, replace=True))[0]
-        return await self._publish_event(check_name("topic", topic), event, check_acks(acks))
+        if not publish_hooks:
+            return await self._publish_event(check_name("topic", topic), event, check_acks(acks))
+        with hooked(Publication(check_name("topic", topic), [event])) as call:
+            call.results = [await self._publish_event(topic, call.events[0], check_acks(acks))]
+        return call.results[0]
 
     async def _publish_event(
         self, topic: str, event: Event, acks: int | None, first: FirstAttempt | None = None
@@ -283,6 +289,18 @@ class Client:
         check_name("topic", topic)
         acks_level = check_acks(acks)
         batch = list(events)
+        if not (publish_hooks and batch):
+            return await self._publish_many(topic, batch, acks=acks_level, replace=replace)
+        check_events(batch)
+        with hooked(Publication(topic, batch)) as call:
+            call.results = results = await self._publish_many(
+                topic, call.events, acks=acks_level, replace=replace
+            )
+        return results
+
+    async def _publish_many(
+        self, topic: str, batch: Sequence[Event], *, acks: int | None, replace: bool = False
+    ) -> list[PublishResult]:
         # A wrong unit affects all events alike, so the first stands for the rest.
         if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
             warn_if_implausible("schedule_ts", batch[0].schedule_ts, self._seams.now_ms)
@@ -293,7 +311,7 @@ class Client:
             batch,
             self._ids,
             shared=self._shared,
-            acks=acks_level,
+            acks=acks,
             replace=replace,
         )
 
@@ -326,15 +344,15 @@ class Client:
             InvalidArgument: an argument is invalid.
         """
         check_name("topic", topic)
-        check_acks(acks)
         publisher = BufferedPublisher(
-            partial(self.publish_many, topic, acks=acks),
+            partial(self._publish_many, topic, acks=check_acks(acks)),
             await partition_finder(self._cluster, self._topics, topic),
             self._tasks,
             self._seams,
             linger=check_linger(linger),
             max_batch=check_count("max_batch", max_batch, 1, MAX_BATCH_EVENTS),
             max_buffered=check_count("max_buffered", max_buffered, 1, 1_000_000),
+            topic=topic,
         )
         try:
             yield publisher

@@ -8,6 +8,8 @@ from typing import Final, TypeAlias
 
 from chronosdb.client.arguments import check_name, due_time
 from chronosdb.client.meta import encode_meta
+from chronosdb.client.publishing.columns import check_events
+from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
@@ -19,6 +21,7 @@ from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import (
     Data,
     Duration,
+    Event,
     Key,
     MessageId,
     Meta,
@@ -103,8 +106,6 @@ class Transaction:
         replace: bool = False,
     ) -> str:
         """Add a publish, and return the event's message id. See `Client.publish`."""
-        if replace and message_id is None:
-            raise InvalidArgument("replace=True needs the message_id of the event to replace")
         event = new_event(
             payload_of(payload, json),
             message_id=message_id,
@@ -116,6 +117,19 @@ class Transaction:
             expires_after=expires_after,
             now_ms=self._now_ms,
         )
+        return self._publish(topic, event, replace)
+
+    def publish_many(
+        self, topic: str, events: Iterable[Event], *, replace: bool = False
+    ) -> list[str]:
+        """Add a publish for each event, and return their message ids."""
+        check_events(batch := list(events))
+        return [self._publish(topic, event, replace) for event in batch]
+
+    def _publish(self, topic: str, event: Event, replace: bool) -> str:
+        if replace and event.message_id is None:
+            raise InvalidArgument("replace=True needs the message_id of the event to replace")
+        event = deferred(topic, event)
         name = event.message_id or self._ids.take(1)[0]
         due_ms = NOW if event.schedule_ts is None else event.schedule_ts
         flags = RELATIVE if event.relative or due_ms == NOW else 0

@@ -35,6 +35,7 @@ from chronosdb.wire.limits import (
     MAX_PAYLOAD_BYTES,
     MAX_TIME_MS,
 )
+from chronosdb.wire.trace_headers import same_headers
 
 if sys.byteorder != "little":  # pragma: no cover
     raise ImportError("ChronosDB requires a little-endian host")
@@ -364,23 +365,17 @@ class EventBatch:
         """Return whether an event of this batch has the same content as one of another batch.
 
         Due and expiry times are ignored if either event was scheduled relative to "now", because
-        publishing it again gives different times.
+        publishing it again gives different times. So are trace headers, for the same reason.
         """
         if (self.flags[i] ^ other.flags[j]) & EXPIRES:
             return False
         relative = (self.flags[i] | other.flags[j]) & RELATIVE or NOW in {self.due[i], other.due[j]}
         times, theirs = (self.due[i], self.expires(i)), (other.due[j], other.expires(j))
-        lengths = (self.key_len[i], self.meta_len[i]) == (other.key_len[j], other.meta_len[j])
         return (
             (bool(relative) or times == theirs)
-            and lengths
-            and self._content(i) == other._content(j)
+            and (self.key(i), self.payload(i)) == (other.key(j), other.payload(j))
+            and same_headers(self.meta(i), other.meta(j))
         )
-
-    def _content(self, i: int) -> memoryview:
-        """Return the body of event `i` without its expiry."""
-        start, stop = self.body_ends[i], self.body_ends[i + 1]
-        return self.blob[start + (self.expiry_len[i] if self.expiry_len else 0) : stop]
 
 
 #: The fixed-width columns, in wire order.

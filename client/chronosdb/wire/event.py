@@ -104,6 +104,10 @@ class Event(msgspec.Struct, frozen=True, kw_only=True, gc=False):
         """Return a copy with `message_id`; raise InvalidArgument if the id is invalid."""
         return msgspec.structs.replace(self, message_id=message_id)
 
+    def with_meta(self, meta: Meta) -> Event:
+        """Return a copy with other headers."""
+        return msgspec.structs.replace(self, meta=meta)
+
 
 def check_payload(payload: object) -> bytes:
     """Validate an event's body and return it as bytes.

@@ -17,6 +17,7 @@ from anyio.abc import TaskGroup
 
 from chronosdb.client.arguments import as_seconds
 from chronosdb.client.publishing.failures import UnseenFailures
+from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.outcomes import Outcome, PublishMany, publish_each
@@ -100,9 +101,11 @@ class BufferedPublisher:
         linger: float,
         max_batch: int,
         max_buffered: int,
+        topic: str = "",
     ) -> None:
         self._now_ms = seams.now_ms
         self._ids = IdGenerator(seams)
+        self._topic = topic
         self._publish = publish
         self._partition = partition
         self._tasks = tasks
@@ -148,6 +151,7 @@ class BufferedPublisher:
             expires_after=expires_after,
             now_ms=self._now_ms,
         )
+        event = deferred(self._topic, event)
         await self._capacity.acquire()
         if self._closed:
             self._capacity.release()

@@ -121,6 +121,15 @@ def encode_together(parts: Sequence[tuple[Columns, Sequence[int]]]) -> bytes:
     return encode_columns(**joined)
 
 
+def check_events(events: Sequence[object]) -> None:
+    """Raise TypeError if an item is not an Event."""
+    for kind in set(map(type, events)):  # Check each distinct type once.
+        if not issubclass(kind, Event):
+            raise TypeError(
+                f"events must be Event objects, such as Event(payload=b'…'), not {kind.__name__}"
+            )
+
+
 def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
     """Convert one or more events to columns, generating missing ids with `new_ids`.
 
@@ -129,11 +138,7 @@ def columns_of(events: Sequence[Event], new_ids: IdGenerator) -> Columns:
         InvalidArgument: an event's headers are invalid.
     """
     assert events, "events must not be empty"
-    for kind in set(map(type, events)):  # Check each distinct type once.
-        if not issubclass(kind, Event):
-            raise TypeError(
-                f"events must be Event objects, such as Event(payload=b'…'), not {kind.__name__}"
-            )
+    check_events(events)
     # One comprehension per column avoids a tuple per event.
     names = _named([event.message_id for event in events], new_ids)
     dues = [event.schedule_ts for event in events]

@@ -3,10 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from typing import Final
 
-from chronosdb.client.arguments import due_time, expiry_time
+from chronosdb.client.arguments import check_name, due_time, expiry_time
+from chronosdb.client.meta import encode_meta
+from chronosdb.client.publishing.hooks import deferred
+from chronosdb.client.publishing.ids import IdGenerator
+from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Event
-from chronosdb.wire.event import Duration, Key, MessageId, Meta, Time
+from chronosdb.wire.event import Data, Duration, Key, MessageId, Meta, Time
+from chronosdb.wire.json_payload import NO_JSON, payload_of
+
+_SEAMS: Final = Seams()
 
 
 def new_event(
@@ -37,6 +45,44 @@ def new_event(
         relative=relative,
         expires_ts=expiry_time(expires_at, expires_after, schedule_ts, now_ms),
     )
+
+
+def prepare_event(
+    topic: str,
+    payload: Data | None = None,
+    *,
+    json: object = NO_JSON,
+    message_id: MessageId | None = None,
+    key: Key | None = None,
+    meta: Meta | None = None,
+    at: Time | None = None,
+    after: Duration | None = None,
+    expires_at: Time | None = None,
+    expires_after: Duration | None = None,
+) -> Event:
+    """Check the arguments of `Client.publish` without a node, and return the event for later.
+
+    It has an id, absolute times and the headers of publish hooks. Pass it to `publish_many`.
+
+    Raises:
+        TypeError, InvalidArgument: as `Client.publish`.
+    """
+    check_name("topic", topic)
+    if at is None and after is None and (expires_at, expires_after) != (None, None):
+        after = 0  # Otherwise the expiry could pass before the event has a due time.
+    event = new_event(
+        payload_of(payload, json),
+        message_id=IdGenerator(_SEAMS).take(1)[0] if message_id is None else message_id,
+        key=key,
+        meta=meta,
+        at=at,
+        after=after,
+        expires_at=expires_at,
+        expires_after=expires_after,
+        now_ms=_SEAMS.now_ms,
+    )
+    encode_meta(event.meta)
+    return deferred(topic, event)
 
 
 def _copy_meta(meta: Meta) -> Meta:

@@ -19,6 +19,7 @@ from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.network.tls import Tls
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
+from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
@@ -386,7 +387,11 @@ class _OwningClient(SyncClient):
         )
         if replace:
             return self.publish_many(topic, [event], acks=acks, replace=True)[0]
-        return connected.direct.publish(check_name("topic", topic), event, check_acks(acks))
+        if not publish_hooks:
+            return connected.direct.publish(check_name("topic", topic), event, check_acks(acks))
+        with hooked(Publication(check_name("topic", topic), [event])) as call:
+            call.results = [connected.direct.publish(topic, call.events[0], check_acks(acks))]
+        return call.results[0]
 
     @override
     def close(self) -> None:

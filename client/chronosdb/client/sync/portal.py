@@ -11,6 +11,7 @@ import os
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from contextvars import copy_context
 from functools import partial
 from typing import Any, Generic, TypeVar
 
@@ -94,7 +95,8 @@ class Portal:
         """Start `call` in a new task, or raise ConnectionLost if the portal is unusable."""
         self._calls.add(call)  # Before the check, so that a concurrent `abort` cannot miss it.
         if self.can_wait:
-            self._schedule(partial(self._spawn, call))
+            # The task gets the caller's context variables. Unlike asyncio, trio would not pass them.
+            self._schedule(partial(copy_context().run, self._spawn, call))
             return
         self._calls.discard(call)
         if self.forked:

@@ -22,6 +22,7 @@ from chronosdb.client.arguments import (
 )
 from chronosdb.client.client import Client
 from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.registry import Registry
 from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.client.worker.signature import bind, is_async
@@ -39,6 +40,17 @@ _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
 _PREFETCH: Final = 256
 #: By default, a handler may lose all its threads once, and this many more.
 _SPARE_THREADS: Final = 16
+
+_shared_middleware: Final = Registry[Middleware]()
+
+
+def add_worker_middleware(function: Middleware) -> Callable[[], None]:
+    """Give all workers that start from now on this middleware, before their own.
+
+    Returns:
+        A function that removes it. See `Worker.middleware` for the rest.
+    """
+    return _shared_middleware.add(function)
 
 
 class Worker:
@@ -242,7 +254,8 @@ class Worker:
             raise InvalidArgument(
                 "the worker has no handlers: import the modules that use @worker.handler first"
             )
-        supervisor = Supervisor(db, self._middleware, self._grace_s, max_events, on_call)
+        middleware = _shared_middleware + self._middleware
+        supervisor = Supervisor(db, middleware, self._grace_s, max_events, on_call)
         self._supervisors.append(supervisor)
         try:
             yield supervisor

@@ -1,0 +1,7 @@
+"""OpenTelemetry spans for publishes and handlers: call `instrument()` once at start."""
+
+from __future__ import annotations
+
+from chronosdb.contrib.otel.tracing import instrument, uninstrument
+
+__all__ = ["instrument", "uninstrument"]
