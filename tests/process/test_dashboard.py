@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import time
@@ -103,6 +104,16 @@ def act(page, button, question, outcome, **fields):
     see(page, outcome)
 
 
+def submit(page, button, verb, outcome, **fields):
+    """Open a form with `button`, unless that is None, fill it in and submit it."""
+    if button:
+        page.get_by_role("button", name=button, exact=True).first.click()
+    for name, value in fields.items():
+        page.fill(f"dialog [name={name}]", value)
+    page.locator("dialog").get_by_role("button", name=verb, exact=True).click()
+    see(page, outcome)
+
+
 def fail_events(db, topic, reasons):
     """Dead-letter one event for each reason, and wait until the letters are stored."""
     for number in range(len(reasons)):
@@ -136,9 +147,9 @@ def test_log_in_then_find_reschedule_and_cancel_an_event(page, site):
     assert ADMIN_TOKEN not in page.evaluate("JSON.stringify([sessionStorage, localStorage])")
 
 
-def test_retry_the_dead_letters_of_one_reason(page, site):
+def test_retry_the_dead_letters_of_one_cause(page, site):
     site.db.create_topic("mail")
-    fail_events(site.db, "mail", ["timeout", "bounced", "timeout"])
+    fail_events(site.db, "mail", ["OSError: ann", "bounced", "OSError: bob"])
     log_in(page, "dead-letters?topic=mail")
     act(page, "Retry", "Retry 2 dead letters?", "Retried 2 dead letters")
     with site.db.consume("mail", group="g") as events:
@@ -164,7 +175,7 @@ def test_markup_stays_text(page, site):
     page.get_by_role("button", name="Fire now").click()
     assert copies("Fire 1 event?") == 6  # also the header's name and value, and the dialog
     page.goto("#/dead-letters?topic=markup")
-    assert copies("By reason") == 3
+    assert copies("By cause") == 3
     page.get_by_role("link", name="failed-0").click()
     assert copies("Was due") == 2  # reason and payload
 
@@ -239,7 +250,7 @@ def test_no_view_is_wider_than_the_window(page, site, width):
         "timeline": "1 pending event",
         "events": "Cancel all",
         "groups": "Highest lag first",
-        "dead-letters": "Oldest first",
+        "dead-letters": "Newest first",
         "cluster": "in sync",
     }.items():
         page.goto(f"#/{view}?topic={topic}")
@@ -287,6 +298,81 @@ def test_pause_a_schedule(page, site):
     see(page, ", 08:30")
     act(page, "Pause", "Pause 1 schedule?", "Paused 1 schedule")
     assert site.db.schedules.get("nightly").paused
+
+
+@pytest.mark.soak
+def test_run_a_schedule_now_and_find_that_run(page, site):
+    site.db.create_topic("digests")
+    site.db.schedules.put("weekly", "digests", '{"to":"all"}', every="7d")
+    site.db.publish("digests", "", message_id="other")
+    log_in(page, "schedule?name=weekly")
+    see(page, '"to": "all"')
+    act(page, "Run now", "Run 1 schedule?", "Event in digests")
+    page.go_back()
+    page.get_by_role("link", name="Past runs").click()
+    see(page, "weekly/trigger/")
+    assert page.locator("tbody tr").count() == 1
+
+
+@pytest.mark.soak
+def test_create_a_topic_change_a_setting_and_publish(page, site):
+    log_in(page, "timeline")
+    submit(page, "New topic", "Create", "Topic with 2 partitions", name="made", partitions="2")
+    submit(page, "Change", "Save", "Changed max_attempts", value="9")
+    assert [t.settings for t in site.db.topics() if t.name == "made"] == [{"max_attempts": 9}]
+    submit(page, "Publish an event", "Publish", "The payload is not JSON", payload="{")
+    payload = '{"n": 12345678901234567890}'
+    fields = {"payload": payload, "headers": "to: a:b", "key": "k", "after": "1h"}
+    submit(page, None, "Publish", "Event in made", **fields)
+    [event] = site.db.pending("made", start=now_ms() + HOUR_MS // 2)
+    assert (event.payload, event.key, event.meta) == (payload.encode(), b"k", {"to": "a:b"})
+
+
+@pytest.mark.soak
+def test_ticks_follow_their_rows_and_select_what_is_changed(page, site):
+    site.db.create_topic("ticks")
+    for n, text in enumerate(["red", "blue", "Red", "red"]):
+        site.db.publish("ticks", text, message_id=f"t{n}", after=600 + n)
+    log_in(page, "events?topic=ticks&by=text&q=red")
+    page.locator("tr", has_text="t2").get_by_role("checkbox").check()
+    assert page.get_by_role("button", name="Cancel all").count() == 0
+    site.db.cancel("ticks", "t0")
+    page.keyboard.press("r")
+    page.get_by_role("link", name="t0").wait_for(state="detached")
+    act(page, "Cancel selected", "Cancel 1 event?", "Cancelled 1 event")
+    assert [event.message_id for event in site.db.pending("ticks")] == ["t1", "t3"]
+    fail_events(site.db, "ticks", ["a", "b", "c"])
+    page.goto("#/dead-letters?topic=ticks")
+    see(page, "Newest first")
+    page.get_by_label("Select all rows").check()
+    page.locator("tr", has_text="failed-1").get_by_role("checkbox").uncheck()
+    act(page, "Purge selected", "Purge 2 dead letters?", "Purged 2 dead letters")
+    see(page, "failed-1")
+
+
+@pytest.mark.soak
+def test_large_values_are_shown_exactly(page, site):
+    site.db.create_topic("exact")
+    payload = json.dumps({"rows": ["é" * 50] * 3000}, ensure_ascii=False).encode()
+    meta = {"big": 1234567890123456789, "small": 0.12345678901234568}
+    site.db.publish("exact", payload, message_id="x", meta=meta, after=600)
+    log_in(page, "event?topic=exact&id=x")
+    for text in (*map(str, meta.values()), "the first 256 KiB are shown"):
+        see(page, text)
+    assert page.text_content("pre").startswith('{\n  "rows": [\n')
+    with page.expect_download() as download:
+        page.get_by_role("button", name="Download").click()
+    assert download.value.path().read_bytes() == payload
+    page.goto("#/timeline?topic=exact")
+    see(page, "no groups")
+
+
+@pytest.mark.soak
+def test_the_failure_rate_covers_the_time_before_anyone_watched(page, site):
+    site.db.create_topic("past")
+    fail_events(site.db, "past", ["a", "b"])
+    log_in(page, "timeline?topic=past")
+    see(page, "2 of 2 attempts100%")
 
 
 @pytest.mark.soak

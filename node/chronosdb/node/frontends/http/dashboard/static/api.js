@@ -35,6 +35,14 @@ export function path(parts, ...values) {
   return String.raw(parts, ...values.map(encodeURIComponent));
 }
 
+/** Parse JSON. An integer that a double would round becomes the text of its digits. */
+function parse(text) {
+  const tokens = /"[^"\\]*(?:\\.[^"\\]*)*"|-?\d[\d.eE+-]*/g;
+  const exact = (token) =>
+    /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token)) ? `"${token}"` : token;
+  return JSON.parse(/\d{16}/.test(text) ? text.replace(tokens, exact) : text);
+}
+
 export async function request(method, route, body) {
   const token = sessionStorage.getItem(TOKEN);
   const headers = { "content-type": "application/json" };
@@ -49,7 +57,7 @@ export async function request(method, route, body) {
   }).catch(() => {
     throw new ApiError(0, "The node is not responding.");
   });
-  if (response.ok) return response.status === 204 ? null : response.json();
+  if (response.ok) return response.status === 204 ? null : parse(await response.text());
   const problem = await response.json().catch(() => ({}));
   throw new ApiError(
     response.status,
@@ -81,6 +89,14 @@ export async function overview() {
     return { axes: [], ...(await get("/topics")) };
   }
 }
+
+/** Make a handler that turns a failure with one of these statuses into null. */
+export const nullIf =
+  (...statuses) =>
+  (error) => {
+    if (statuses.includes(error.status)) return null;
+    throw error;
+  };
 
 export const topicIn = ({ topics }, name) => topics.find((topic) => topic.name === name);
 

@@ -8,8 +8,10 @@ import { h, patch } from "./dom.js";
 import { event, events } from "./events.js";
 import { group, groups } from "./groups.js";
 import { deadLetter, deadLetters } from "./letters.js";
-import { schedules } from "./schedules.js";
+import { schedule, schedules } from "./schedules.js";
+import { setTicks, tickedIn } from "./selection.js";
 import { timeline } from "./timeline.js";
+import { topic } from "./topics.js";
 import {
   empty,
   failure,
@@ -26,6 +28,7 @@ import {
 const VIEWS = new Map(
   Object.entries({
     timeline: { title: "Timeline", load: timeline, everyMs: 2000 },
+    topic: { title: "Topic", load: topic, parent: "timeline" },
     events: { title: "Events", load: events },
     event: { title: "Event", load: event, everyMs: 2000, parent: "events" },
     groups: { title: "Groups", load: groups, everyMs: 5000 },
@@ -33,6 +36,7 @@ const VIEWS = new Map(
     "dead-letters": { title: "Dead letters", load: deadLetters },
     "dead-letter": { title: "Dead letter", load: deadLetter, parent: "dead-letters" },
     schedules: { title: "Schedules", load: schedules, everyMs: 5000 },
+    schedule: { title: "Schedule", load: schedule, everyMs: 5000, parent: "schedules" },
     cluster: { title: "Cluster", load: cluster, everyMs: 5000 },
   }),
 );
@@ -106,7 +110,9 @@ async function load() {
 }
 
 function show(content) {
+  const ticked = isLoaded ? tickedIn(main) : new Set();
   patch(main, h("main", {}, content));
+  setTicks(main, ticked);
   if (!isLoaded) {
     for (const form of main.querySelectorAll("form")) form.reset();
     for (const option of main.querySelectorAll("option")) option.selected = option.defaultSelected;
@@ -179,7 +185,7 @@ function onKey(press) {
     press.ctrlKey ||
     press.metaKey ||
     press.altKey ||
-    press.target.closest("input, select") ||
+    press.target.closest("input:not([type=checkbox]), select") ||
     document.querySelector("dialog")
   )
     return;

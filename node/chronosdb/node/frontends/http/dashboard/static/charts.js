@@ -1,11 +1,10 @@
 // Bar and line charts. Bars are links, so they work with a keyboard and a screen reader.
 
 import { h } from "./dom.js";
-import { compact, number, plural, sum } from "./format.js";
+import { compact, number, percent, plural, second, sum } from "./format.js";
 
-const HISTORY_MS = 180_000;
-/** A longer time between two periods of activity is drawn as a gap. */
-const GAP_MS = 3000;
+/** A line chart spans a multiple of this, so that its four ticks are whole minutes apart. */
+const SPAN_STEP_MS = 240_000;
 
 export const swatch = (color) => h("i.swatch", { style: `background:${color}` });
 
@@ -19,12 +18,17 @@ export function linearScale(most) {
   };
 }
 
-/** Return a logarithmic scale of milliseconds. */
-export function logScale(most) {
+/** Return a scale of percentages. */
+export function shareScale(most) {
+  const top = [0.01, 0.04, 0.1, 0.2, 0.4].find((share) => share >= most) ?? 1;
+  return { labels: [2, 1, 0].map((n) => percent((n * top) / 2)), share: (value) => value / top };
+}
+
+/** Return a logarithmic scale from 1. */
+export function logScale(most, label) {
   const decades = Math.max(2, Math.ceil(Math.log10(most)));
-  const label = (ms) => (ms < 1000 ? `${ms} ms` : `${compact(ms / 1000)} s`);
   const labels = Array.from({ length: decades + 1 }, (_, n) => label(10 ** (decades - n)));
-  return { labels, share: (ms) => Math.log10(ms) / decades };
+  return { labels, share: (value) => Math.log10(Math.max(1, value)) / decades };
 }
 
 export function sparkline(values, color) {
@@ -46,9 +50,7 @@ export function barChart(buckets) {
   const first = totals.findIndex(Boolean);
   const bars = buckets.map(({ title, href, parts }, i) => {
     if (!totals[i]) return h("a.bar");
-    const rows = parts.map(({ name, color, count }) =>
-      h("div", {}, swatch(color), h("span", {}, name), h("b", {}, number(count))),
-    );
+    const rows = parts.map(({ name, color, count }) => tipRow(color, name, number(count)));
     const segments = parts.map(({ color, count }) =>
       h("i", { style: `flex:${count};background:${color}` }),
     );
@@ -68,20 +70,21 @@ export function barChart(buckets) {
 }
 
 /** Draw recent activity. A line is {name, color, value}, where `value(period)` may be null. */
-export function lineChart(periods, nowMs, lines, makeScale) {
-  const scale = makeScale(Math.max(1, ...lines.flatMap(({ value }) => periods.map(value))));
-  const spanMs = Math.min(HISTORY_MS, 60_000 * Math.ceil((nowMs - periods[0].end_ms + 1) / 60_000));
+export function lineChart(periods, lines, makeScale, format) {
+  const scale = makeScale(Math.max(0, ...lines.flatMap(({ value }) => periods.map(value))));
+  const nowMs = periods.at(-1).end_ms;
+  const spanMs = SPAN_STEP_MS * Math.ceil((nowMs - periods[0].end_ms + 1) / SPAN_STEP_MS);
   const x = (ms) => Math.max(0, 100 - (100 * (nowMs - ms)) / spanMs);
   const paths = lines.map(({ color, value }) => {
     let [line, area, lastMs] = ["", "", null];
     for (const period of periods) {
       const startMs = period.end_ms - period.duration_ms;
       if (value(period) !== null) {
-        const joins = lastMs !== null && startMs - lastMs < GAP_MS;
+        const joins = startMs === lastMs;
         const y = 100 - 100 * scale.share(value(period));
-        const step = `${x(joins ? lastMs : startMs)} ${y}H${x(period.end_ms)}`;
+        const step = `${x(startMs)} ${y}H${x(period.end_ms)}`;
         line += (joins ? "L" : "M") + step;
-        area += `M${step}V100H${x(joins ? lastMs : startMs)}z`;
+        area += `M${step}V100H${x(startMs)}z`;
       }
       lastMs = value(period) === null ? null : period.end_ms;
     }
@@ -90,17 +93,24 @@ export function lineChart(periods, nowMs, lines, makeScale) {
       h("path.line", { d: line, style: `stroke:${color}` }),
     ];
   });
-  const ticks = [4, 3, 2, 1, 0].map((n) => [n ? `−${(n * spanMs) / 4000}s` : "now", 1 - n / 4]);
-  return frame(
-    scale,
-    ticks,
-    h(
-      "svg.lines",
-      { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true },
-      paths,
-    ),
-  );
+  const tips = periods.map((period) => {
+    const [left, right] = [x(period.end_ms - period.duration_ms), x(period.end_ms)];
+    const rows = lines.map(({ name, color, value }) =>
+      tipRow(color, name, value(period) === null ? "–" : format(value(period))),
+    );
+    return h(
+      "div.point",
+      { style: `left:${left}%;width:${right - left}%` },
+      h(left < 50 ? "div.tip" : "div.tip.left", {}, h("strong", {}, second(period.end_ms)), rows),
+    );
+  });
+  const ticks = [4, 3, 2, 1, 0].map((n) => [n ? `−${(n * spanMs) / 240_000}m` : "now", 1 - n / 4]);
+  const box = { viewBox: "0 0 100 100", preserveAspectRatio: "none", "aria-hidden": true };
+  return frame(scale, ticks, [h("svg.lines", box, paths), h("div", {}, tips)]);
 }
+
+const tipRow = (color, name, value) =>
+  h("div", {}, swatch(color), h("span", {}, name), h("b", {}, value));
 
 function frame(scale, ticks, plot) {
   const grid = scale.labels.map((label) => h("div", {}, h("span", {}, label)));

@@ -2,7 +2,7 @@
 
 import { get, path } from "./api.js";
 import { h } from "./dom.js";
-import { duration, number, plural } from "./format.js";
+import { duration, number, plural, size } from "./format.js";
 import {
   badge,
   card,
@@ -60,6 +60,8 @@ export async function cluster(params) {
           (node) => (node.silent_ms === null ? muted("–") : `${duration(node.silent_ms)} ago`),
           "number",
         ],
+        ["Logs", (node) => bytes(node.log_bytes), "number"],
+        ["Free disk", (node) => bytes(node.free_bytes), "number"],
         counts("Leads", "led"),
         counts("Replicas", "copies"),
       ]),
@@ -74,6 +76,7 @@ export async function cluster(params) {
   ];
 }
 
+const bytes = (count) => (count === null ? muted("–") : size(count));
 const toneOf = (problem) => (problem.severity === "critical" ? "bad" : "warn");
 
 /** Show problems of one kind. Those of many topics become one line, with links to their replicas. */

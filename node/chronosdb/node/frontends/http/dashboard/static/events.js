@@ -1,9 +1,20 @@
 // Lists and searches events, shows one, and cancels, reschedules or fires them.
 
 import { eachTopic, get, overview, path, query, request, topicIn } from "./api.js";
-import { confirm, dryRun } from "./confirm.js";
+import {
+  PREVIEW_BYTES,
+  details,
+  eventLink,
+  fetchEvent,
+  keyLink,
+  keyOf,
+  preview,
+} from "./content.js";
+import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
-import { content, indented, inputTime, moment, plural } from "./format.js";
+import { content, inputTime, moment, plural } from "./format.js";
+import { dueTime, publishButton, timeFields } from "./publish.js";
+import { eachRow, selectable } from "./selection.js";
 import { dueOn } from "./timeline.js";
 import {
   badge,
@@ -12,39 +23,57 @@ import {
   empty,
   failure,
   field,
+  fromNow,
   go,
   heading,
-  href,
   link,
+  linkButton,
   mono,
   muted,
   omissions,
   pager,
-  properties,
   refresh,
   select,
   submitted,
   table,
   time,
+  toolbar,
   topicMenu,
 } from "./widgets.js";
 
-export const PREVIEW_BYTES = 120;
-const PAYLOAD_BYTES = 4096;
+const FIRE = {
+  verb: "Fire",
+  done: "Fired",
+  effect: "Delivery starts at once. This cannot be undone.",
+};
+const RESCHEDULE = {
+  verb: "Reschedule",
+  done: "Rescheduled",
+  effect: "Give either a delay or a time. A time in the past fires at once.",
+};
+const CANCEL = {
+  verb: "Cancel",
+  done: "Cancelled",
+  isFinal: true,
+  effect: "A cancelled event never fires. This cannot be undone.",
+};
 
-const stateBadge = ({ state }) => badge(state, { pending: "info", fired: "good" }[state]);
-export const keyOf = ({ key, key_base64 }) => ({ key, key_base64 });
-const eventLink = (topic, event) =>
-  mono(link(event.message_id, "event", { topic, id: event.message_id, ...keyOf(event) }));
+/** A fired event may still have failed, so its badge is neutral. */
+const stateBadge = ({ state }) => badge(state, state === "pending" ? "info" : "plain");
+const targetOf = (topic, event) =>
+  path`/topics/${topic}/event` + query({ message_id: event.message_id, ...keyOf(event) });
 
 export async function events(params) {
   const data = await overview();
-  const results = params.q && params.by !== "key" ? findById : listPending;
+  const results = params.q && !["key", "text"].includes(params.by) ? findById : list;
   return [
     heading(
       "Events",
-      "Pending events in order of due time. A search by id also finds fired and cancelled ones.",
+      params.state === "fired"
+        ? "Fired events, newest first. Open one to see what each group did with it."
+        : "Pending events in order of due time. A search by id also finds fired and cancelled ones.",
       button("Refresh", refresh),
+      publishButton(data.topics, params.topic),
     ),
     filters(data.topics, params),
     await results(data, params).catch(failure),
@@ -65,6 +94,7 @@ function filters(topics, params) {
       start: bound(fields, "start"),
       end: bound(fields, "end"),
     });
+  const verb = params.state === "fired" ? "Fired" : "Due";
   const timeInput = (name) =>
     h("input", { name, type: "datetime-local", step: 1, value: inputTime(params[name]) });
   return h(
@@ -72,19 +102,31 @@ function filters(topics, params) {
     { onsubmit: submitted(search) },
     field("Topic", topicMenu(topics, params.topic)),
     field(
+      "State",
+      select(
+        { name: "state", onchange: ({ target }) => target.form.requestSubmit() },
+        [
+          ["", "Pending"],
+          ["fired", "Fired"],
+        ],
+        params.state,
+      ),
+    ),
+    field(
       "Search by",
       select(
         { name: "by" },
         [
           ["id", "Id"],
           ["key", "Key"],
+          ["text", "Any text"],
         ],
         params.by,
       ),
     ),
-    field("Exact value", h("input.wide", { name: "q", value: params.q, autocomplete: "off" })),
-    field("Due from", timeInput("start")),
-    field("Due before", timeInput("end")),
+    field("Value", h("input.wide", { name: "q", value: params.q, autocomplete: "off" })),
+    field(`${verb} from`, timeInput("start")),
+    field(`${verb} before`, timeInput("end")),
     h("button.primary", {}, "Search"),
   );
 }
@@ -98,16 +140,15 @@ async function findById({ topics }, params) {
           message_id: params.q,
           max_payload: PREVIEW_BYTES,
         });
-        return card(topic, null, eventTable(topic, [event]));
+        return card(topic, null, table([event], columns(topic)));
       } catch (error) {
         if (error.status !== 404) throw error;
       }
     },
   );
-  const byKey = h(
-    "a.button",
-    { href: href("events", { ...params, by: "key" }) },
-    "Search by key instead",
+  const others = toolbar(
+    linkButton("Search by key instead", "events", { ...params, by: "key" }),
+    linkButton("Search in payloads and headers", "events", { ...params, by: "text" }),
   );
   return [
     omissions(found),
@@ -116,26 +157,34 @@ async function findById({ topics }, params) {
       : empty(
           "No event has this id",
           "The ids of finished events are kept for the topic's deduplication window.",
-          byKey,
+          others,
         ),
   ];
 }
 
-async function listPending({ axes, topics }, params) {
+async function list({ axes, topics }, params) {
+  const isFired = params.state === "fired";
+  const contains = params.by === "text" ? params.q : undefined;
   const filter = {
     start: params.start && Number(params.start),
     end: params.end && Number(params.end),
-    key: params.q,
+    key: contains ? undefined : params.q,
   };
   if ([filter.start, filter.end].some(Number.isNaN))
     throw new Error("The start and end in the URL must be epoch milliseconds.");
-  const known = new Map(topics.map((topic) => [topic.name, knownCount(axes, topic, filter)]));
+  const countOf = (topic) =>
+    isFired || (contains && topic.pending) ? undefined : knownCount(axes, topic, filter);
+  const known = new Map(topics.map((topic) => [topic.name, countOf(topic)]));
   const names = params.topic
     ? [params.topic]
-    : [...known.keys()].filter((name) => known.get(name) !== 0);
+    : [...known.keys()].filter(
+        (name) => known.get(name) !== 0 && !(isFired && name.endsWith(".dlq")),
+      );
   const found = await eachTopic(names, async (topic) => {
-    const page = await get(path`/topics/${topic}/events`, {
+    const page = await get(path`/topics/${topic}/${isFired ? "replay" : "events"}`, {
       ...filter,
+      ...(isFired && { by: "fired", newest_first: true }),
+      contains,
       cursor: params.cursor,
       limit: params.topic ? 50 : 5,
       max_payload: PREVIEW_BYTES,
@@ -148,8 +197,11 @@ async function listPending({ axes, topics }, params) {
         h("div.pager", {}, link(`Show all in ${topic}`, "events", { ...params, topic }));
     return card(
       [topic, " ", count > 0 && muted(plural(count, "event"))],
-      bulkActions(topic, filter),
-      eventTable(topic, page.events),
+      // A bulk change cannot select by text, so it would reach events that are not listed.
+      !isFired && !contains && bulkActions(topic, filter),
+      page.events.length
+        ? (isFired ? firedTable : pendingTable)(topic, page.events)
+        : h("div.idle", {}, "No match so far. The search continues on the next page."),
       more,
     );
   });
@@ -158,8 +210,13 @@ async function listPending({ axes, topics }, params) {
     found.rows.length
       ? found.rows
       : empty(
-          "No pending events match",
-          "They may have fired already. Try a wider time range or another topic.",
+          `No ${isFired ? "fired" : "pending"} events match`,
+          "Try a wider time range or another topic.",
+          linkButton(`Look among ${isFired ? "pending" : "fired"} events`, "events", {
+            ...params,
+            cursor: null,
+            state: isFired ? null : "fired",
+          }),
         ),
   ];
 }
@@ -174,79 +231,64 @@ function knownCount(axes, topic, { start, end, key }) {
     : undefined;
 }
 
-const eventTable = (topic, rows) =>
-  table(rows, [
-    ["Id", (event) => eventLink(topic, event)],
-    ["State", stateBadge],
-    ["Due", (event) => time(event.schedule_ts)],
-    ["Key", (event) => mono(content(event, "key"))],
-    ["Payload", (event) => mono(content(event, "payload")), "rest"],
-  ]);
+const columns = (topic, state = ["State", stateBadge]) => [
+  ["Id", (event) => eventLink(topic, event)],
+  state,
+  ["Due", (event) => time(event.schedule_ts)],
+  ["Key", (event) => mono(content(event, "key"))],
+  ["Payload", preview, "rest"],
+];
+
+const firedTable = (topic, rows) =>
+  table(rows, columns(topic, ["Fired", (event) => fromNow(event.fired_ts)]));
+
+const pendingTable = (topic, rows) =>
+  selectable(
+    rows,
+    columns(topic),
+    (event) => `${topic}/${event.partition}/${event.offset}`,
+    (ticked) =>
+      actions(" selected", (change, pressed) => ({
+        subject: `The selected events in ${topic}`,
+        ...eachRow(ticked(pressed), (event, fields) => changeOne(topic, event, change(fields))),
+      })),
+  );
+
+/** Move an event to the time `when`, or cancel it if that is null. */
+const changeOne = (topic, event, when) =>
+  request(when ? "PATCH" : "DELETE", targetOf(topic, event), when ?? undefined);
 
 export async function event(params) {
   const { topic, id } = params;
   const found = await fetchEvent(topic, params);
-  const target = path`/topics/${topic}/event` + query({ message_id: id, ...keyOf(found) });
-  const tools = actions(
-    "",
-    { subject: `${id} in ${topic}` },
-    (when) => request("PATCH", target, when),
-    () => request("DELETE", target),
-  );
+  const tools = actions("", (change) => ({
+    subject: `${id} in ${topic}`,
+    run: (_resume, fields) => changeOne(topic, found, change(fields)),
+  }));
   return [
     heading(
       [h("bdi", {}, id), " ", stateBadge(found)],
       ["Event in ", link(topic, "events", { topic })],
       found.state === "pending" && tools,
     ),
-    details(found, [
-      ["Due", time(found.schedule_ts)],
-      ["Published", time(found.published_ts)],
-      ["Expires", found.expires_ts ? time(found.expires_ts) : muted("never")],
-      ["Key", keyLink(topic, found)],
-      ["Partition", found.partition],
-      ["Offset", found.offset],
-    ]),
-  ];
-}
-
-export const fetchEvent = (topic, params) =>
-  get(path`/topics/${topic}/event`, {
-    message_id: params.id,
-    ...keyOf(params),
-    max_payload: PAYLOAD_BYTES,
-  });
-
-export const keyLink = (topic, event) =>
-  event.key
-    ? link(event.key, "events", { topic, by: "key", q: event.key })
-    : content(event, "key") || muted("none");
-
-/** Show [name, value] pairs about an event, and its headers and payload. */
-export function details(event, pairs) {
-  const size = [
-    plural(event.payload_bytes, "byte"),
-    event.payload_base64 && ", in hexadecimal",
-    event.payload_bytes > PAYLOAD_BYTES && "; the first 4 KiB are shown",
-  ];
-  const headers = Object.entries(event.meta).map(([name, value]) => [
-    name,
-    typeof value === "string" ? value : JSON.stringify(value),
-  ]);
-  return [
-    h(
-      "div.pair",
-      {},
-      card("Details", null, properties(pairs)),
-      card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers")),
+    details(
+      found,
+      [
+        ["Due", time(found.schedule_ts)],
+        ["Published", time(found.published_ts)],
+        ["Expires", found.expires_ts ? time(found.expires_ts) : muted("never")],
+        ["Key", keyLink(topic, found)],
+        ["Partition", found.partition],
+        ["Offset", found.offset],
+      ],
+      topic,
     ),
-    card("Payload", muted(size), h("pre", {}, indented(content(event, "payload")))),
   ];
 }
 
 function bulkActions(topic, filter) {
   const selection = { ...filter, all: true };
-  const cancel = path`/topics/${topic}/cancel`;
+  const route = (verb) => path`/topics/${topic}/${verb}`;
   const subject = [
     `All pending events in ${topic}`,
     filter.key && `with key ${filter.key}`,
@@ -255,55 +297,46 @@ function bulkActions(topic, filter) {
   ]
     .filter(Boolean)
     .join("\n");
-  const move = (when) =>
-    request("POST", path`/topics/${topic}/reschedule`, { ...selection, ...when });
-  const count = dryRun(cancel, selection, (data) =>
+  const count = dryRun(route("cancel"), selection, (data) =>
     knownCount(data.axes, topicIn(data, topic), filter),
   );
-  return actions(" all", { subject, count }, move, (resume) =>
-    request("POST", cancel, { ...selection, ...resume }),
-  );
+  return actions(" all", (change) => ({
+    subject,
+    count,
+    run(resume, fields) {
+      const when = change(fields);
+      return request("POST", route(when ? "reschedule" : "cancel"), {
+        ...selection,
+        ...when,
+        ...resume,
+      });
+    },
+  }));
 }
 
-function actions(suffix, scope, move, cancel) {
-  const ask = (action) => confirm({ noun: "event", ...scope, ...action });
+/**
+ * Make the buttons that change pending events.
+ *
+ * `scope(change, button)` returns the action's `subject`, `count` and `run`. `change(fields)`
+ * returns the new due time, or null to cancel.
+ */
+function actions(suffix, scope) {
+  const ask = (action, change) => (press) =>
+    confirm({
+      noun: "event",
+      fields: action === RESCHEDULE && timeFields(),
+      ...action,
+      ...scope(change, press.target),
+    });
   return [
-    button(`Fire${suffix} now`, () =>
-      ask({
-        verb: "Fire",
-        done: "Fired",
-        effect: "Delivery starts at once. This cannot be undone.",
-        run: (resume) => move({ at: "now", ...resume }),
-      }),
+    button(
+      `Fire${suffix} now`,
+      ask(FIRE, () => ({ at: "now" })),
     ),
-    button(`Reschedule${suffix}`, () =>
-      ask({
-        verb: "Reschedule",
-        done: "Rescheduled",
-        effect: "Give either a delay or a time. A time in the past fires at once.",
-        fields: [
-          field(
-            "Delay from now",
-            h("input", { name: "after", placeholder: "10m, 2h, 3d", autocomplete: "off" }),
-          ),
-          field("Time", h("input", { name: "at", type: "datetime-local" })),
-        ],
-        run: (resume, { after, at }) => {
-          if (!after === !at) throw new Error("Fill in exactly one of the two fields.");
-          return move({ ...(after ? { after } : { at: Date.parse(at) }), ...resume });
-        },
-      }),
-    ),
+    button(`Reschedule${suffix}`, ask(RESCHEDULE, dueTime)),
     button(
       `Cancel${suffix || " event"}`,
-      () =>
-        ask({
-          verb: "Cancel",
-          done: "Cancelled",
-          isFinal: true,
-          effect: "A cancelled event never fires. This cannot be undone.",
-          run: cancel,
-        }),
+      ask(CANCEL, () => null),
       "danger",
     ),
   ];

@@ -20,9 +20,14 @@ export const compact = new Intl.NumberFormat("en", {
   notation: "compact",
   maximumFractionDigits: 1,
 }).format;
+export const percent = new Intl.NumberFormat("en", {
+  style: "percent",
+  maximumSignificantDigits: 3,
+}).format;
 export const clock = dateFormat(CLOCK);
 export const date = dateFormat(DATE);
 export const minute = dateFormat({ ...DATE, ...CLOCK });
+export const second = dateFormat({ ...CLOCK, second: "2-digit" });
 export const moment = dateFormat({ ...DATE, ...CLOCK, year: "numeric", second: "2-digit" });
 
 export const sum = (values) => values.reduce((total, value) => total + value, 0);
@@ -38,6 +43,12 @@ export function duration(ms, units = 2) {
     .join(" ");
 }
 
+export function size(bytes) {
+  const power = Math.min(4, Math.floor(Math.log2(Math.max(bytes, 1)) / 10));
+  const unit = ["B", "KiB", "MiB", "GiB", "TiB"][power];
+  return `${number(Math.round((10 * bytes) / 1024 ** power) / 10)} ${unit}`;
+}
+
 export function relative(ms) {
   const ahead = ms - now();
   if (Math.abs(ahead) < 1000) return "now";
@@ -50,16 +61,16 @@ export function inputTime(ms) {
   return local.toJSON()?.slice(0, 19) ?? "";
 }
 
-/** Indent text if it is JSON. Only whitespace changes, so large numbers keep their digits. */
-export function indented(text) {
+/** Indent JSON, or the start of it. Only whitespace changes, so large numbers keep their digits. */
+export function indented(text, isCut = false) {
   try {
-    JSON.parse(text);
+    if (!(isCut && /^\s*(\{\s*"|\[\s*[{["\d])/.test(text))) JSON.parse(text);
   } catch {
     return text;
   }
   let depth = 0;
   const line = (change) => `\n${"  ".repeat(Math.min((depth += change), INDENT_MAX))}`;
-  return text.replace(/"(?:\\.|[^"\\])*"|[{[]\s*[}\]]|[{}[\],:]|\s+/g, (token) => {
+  return text.replace(/"[^"\\]*(?:\\.[^"\\]*)*"?|[{[]\s*[}\]]|[{}[\],:]|\s+/g, (token) => {
     if (token === "{" || token === "[") return token + line(1);
     if (token === "}" || token === "]") return line(-1) + token;
     if (token === ",") return token + line(0);

@@ -1,10 +1,11 @@
-// Dead letters by topic and reason, and retrying or purging them.
+// Dead letters by topic and cause, and retrying or purging them.
 
-import { get, overview, path, request, topicIn } from "./api.js";
-import { confirm, dryRun } from "./confirm.js";
+import { get, nullIf, overview, path, request, topicIn } from "./api.js";
+import { PREVIEW_BYTES, details, fetchEvent, keyLink, keyOf, preview } from "./content.js";
+import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
-import { PREVIEW_BYTES, details, fetchEvent, keyLink, keyOf } from "./events.js";
-import { content, number, plural } from "./format.js";
+import { number, plural } from "./format.js";
+import { selectable } from "./selection.js";
 import {
   badge,
   button,
@@ -13,23 +14,25 @@ import {
   empty,
   failure,
   fromNow,
+  go,
   heading,
   href,
+  input,
   link,
+  linkButton,
   meter,
   mono,
   muted,
   pager,
   refresh,
+  submitted,
   table,
   time,
   toolbar,
 } from "./widgets.js";
 
 const SUFFIX = ".dlq";
-/** Reasons are free text and have no counters, so they are tallied over one page of this size. */
-const SAMPLE = 1000;
-const REASONS_MAX = 20;
+const CAUSES_SHOWN = 20;
 const FAILURE_HEADERS = [
   "reason",
   "group",
@@ -81,13 +84,14 @@ export async function deadLetters(params) {
 
 /** Return the number of letters, or null if there are too many to tell, and the panels. */
 async function lettersOf(params) {
-  const { topic, reason, cursor } = params;
+  const { topic, reason, cause, q, cursor } = params;
   const route = path`/topics/${topic}/dead-letters`;
-  const [sample, page] = await Promise.all([
-    get(route, { limit: SAMPLE, max_payload: 0 }),
-    get(route, { reason, cursor, limit: 50, max_payload: PREVIEW_BYTES }),
-  ]);
-  const total = sample.next ? null : sample.dead_letters.length;
+  const filter = { reason, cause, contains: q, cursor, limit: 50, max_payload: PREVIEW_BYTES };
+  // During a rolling upgrade, letters can only be listed oldest first, and have no tally.
+  const tally = await get(`${route}/causes`).catch(nullIf(409));
+  const isOldest = params.oldest || !tally;
+  const page = await get(route, { ...filter, newest_first: !isOldest });
+  const total = tally && !tally.more ? tally.count : null;
   if (total === 0) return [total, none()];
   const columns = [
     [
@@ -99,22 +103,39 @@ async function lettersOf(params) {
     ["Group", (letter) => letter.failure?.group],
     ["Attempts", (letter) => letter.failure?.attempts, "number"],
     ["Reason", (letter) => mono(reasonOf(letter))],
-    ["Payload", (letter) => mono(content(letter, "payload")), "rest"],
-    [
-      "",
-      (letter) => actions(topic, `${idOf(letter)} in ${topic}`, { ids: [letter.message_id] }),
-      "actions",
-    ],
+    ["Payload", preview, "rest"],
   ];
+  const here = { ...params, cursor: null };
+  const search = h(
+    "form",
+    { onsubmit: submitted((fields) => go("dead-letters", { ...here, ...fields })) },
+    input("q", {
+      value: q,
+      type: "search",
+      placeholder: "Search in letters",
+      "aria-label": "Search in letters",
+    }),
+  );
+  const selected = (ticked) =>
+    actions(
+      topic,
+      `The selected dead letters of ${topic}`,
+      (pressed) => ({ ids: ticked(pressed).map((letter) => letter.message_id) }),
+      " selected",
+    );
   const list = card(
-    reason ? mono(reason) : "Oldest first",
-    reason && link("All reasons", "dead-letters", { topic }),
+    [isOldest ? "Oldest first " : "Newest first ", muted(cause ?? reason)],
+    [
+      (cause || reason) && linkButton("All causes", "dead-letters", { topic }),
+      search,
+      tally && linkButton("Reverse", "dead-letters", { ...here, oldest: params.oldest ? null : 1 }),
+    ],
     page.dead_letters.length
-      ? table(page.dead_letters, columns)
+      ? selectable(page.dead_letters, columns, (letter) => letter.message_id, selected)
       : h("div.idle", {}, "No dead letters on this page match"),
     pager("dead-letters", params, page.next),
   );
-  return [total, [reasons(topic, sample), list]];
+  return [total, [tally && causes(topic, tally), list]];
 }
 
 export async function deadLetter(params) {
@@ -139,57 +160,60 @@ export async function deadLetter(params) {
       ["Dead letter of ", link(topic, "dead-letters", { topic })],
       actions(topic, `${id} in ${topic}`, { ids: [letter.message_id] }),
     ),
-    details({ ...letter, meta: hasFailed ? Object.fromEntries(own) : meta }, [
-      ...(about || []),
-      ["Failed", time(letter.published_ts)],
-      ["Key", keyLink(topic, letter)],
-    ]),
+    details(
+      { ...letter, meta: hasFailed ? Object.fromEntries(own) : meta },
+      [...(about || []), ["Failed", time(letter.published_ts)], ["Key", keyLink(topic, letter)]],
+      topic + SUFFIX,
+    ),
   ];
 }
 
-function reasons(topic, { dead_letters: letters, next }) {
-  const rows = [...Map.groupBy(letters, reasonOf)]
-    .map(([reason, same]) => ({ reason, count: same.length }))
-    .sort((a, b) => b.count - a.count);
+function causes(topic, { causes: rows, count, more }) {
   const scope = [
-    next && "among the oldest ",
-    plural(letters.length, "dead letter"),
-    rows.length > REASONS_MAX && `, top ${REASONS_MAX} reasons`,
+    more && "among the newest ",
+    plural(count, "dead letter"),
+    rows.length > CAUSES_SHOWN && `, top ${CAUSES_SHOWN} causes`,
+  ];
+  const named = ({ cause, reason }) => [
+    cause ? mono(link(cause, "dead-letters", { topic, cause })) : muted("none given"),
+    reason !== cause && h("div.muted", {}, mono(reason)),
   ];
   return card(
-    ["By reason ", muted(scope)],
+    ["By cause ", muted(scope)],
     actions(topic, `All dead letters of ${topic}`, { all: true }, " all"),
-    table(rows.slice(0, REASONS_MAX), [
-      [
-        "Reason",
-        ({ reason }) =>
-          reason ? mono(link(reason, "dead-letters", { topic, reason })) : muted("none given"),
-        "rest",
-      ],
+    table(rows.slice(0, CAUSES_SHOWN), [
+      ["Cause and latest reason", named, "rest"],
+      ["Groups", (row) => row.groups.slice(0, 3).join(", ") + (row.groups.length > 3 ? ", …" : "")],
+      ["First", (row) => fromNow(row.first_ts)],
+      ["Last", (row) => fromNow(row.last_ts)],
       counts("Count", "count"),
       ["", (row) => meter(row.count, rows[0].count), "fifth"],
       [
         "",
-        ({ reason }) =>
-          actions(topic, `All dead letters of ${topic}\nwith the reason “${reason}”`, { reason }),
+        ({ cause }) =>
+          actions(topic, `All dead letters of ${topic}\nwith the cause “${cause}”`, { cause }),
         "actions",
       ],
     ]),
   );
 }
 
-function actions(topic, subject, selection, suffix = "") {
-  const counted = (data) => {
-    const letters = topicIn(data, topic + SUFFIX);
-    return selection.all && !letters?.unknown && letters?.dead_letters;
-  };
-  const ask = (action) => () => {
+/** Make the buttons for a selection, which may be a function of the pressed button. */
+function actions(topic, subject, select, suffix = "") {
+  const ask = (action) => (press) => {
+    const selection = select instanceof Function ? select(press.target) : select;
     const route = path`/topics/${topic}/dead-letters/${action.verb.toLowerCase()}`;
+    const counted = (data) => {
+      const letters = topicIn(data, topic + SUFFIX);
+      return selection.all && !letters?.unknown && letters?.dead_letters;
+    };
     confirm({
       ...action,
       subject,
       noun: "dead letter",
-      count: selection.ids ? null : dryRun(route, selection, counted),
+      count: selection.ids
+        ? () => ({ count: selection.ids.length })
+        : dryRun(route, selection, counted),
       run: (resume) => request("POST", route, { ...selection, ...resume }),
     });
   };

@@ -1,47 +1,61 @@
-// Recurring schedules with their next runs, and pausing or resuming them.
+// Recurring schedules with their runs and payloads, and running, pausing or resuming them.
 
 import { get, path, request } from "./api.js";
-import { confirm } from "./confirm.js";
+import { PREVIEW_BYTES, details, keyLink, keyOf, preview } from "./content.js";
+import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
 import { duration, minute, moment, plural, relative } from "./format.js";
-import { badge, button, card, empty, heading, link, mono, muted, pager, table } from "./widgets.js";
+import {
+  badge,
+  button,
+  card,
+  empty,
+  fromNow,
+  go,
+  heading,
+  link,
+  linkButton,
+  muted,
+  notice,
+  pager,
+  table,
+  time,
+  withCode,
+} from "./widgets.js";
 
 const PAUSE = {
   verb: "Pause",
   done: "Paused",
   effect: "A paused schedule produces no events until it is resumed.",
 };
+const RUN = {
+  verb: "Run",
+  done: "Ran",
+  effect: "One event is published now. The timetable is unchanged.",
+};
 const RESUME = { verb: "Resume", done: "Resumed", effect: "The schedule produces events again." };
 
 export async function schedules(params) {
-  const page = await get("/schedules", { runs: 5, cursor: params.cursor });
+  const page = await get("/schedules", {
+    runs: 3,
+    cursor: params.cursor,
+    max_payload: PREVIEW_BYTES,
+  });
   const columns = [
     [
       "Schedule",
       (row) => [
-        h("strong", {}, row.name),
-        h("div", {}, link(row.topic, "events", { topic: row.topic })),
+        h("strong", {}, link(row.name, "schedule", { name: row.name })),
+        h("div.muted", {}, row.topic),
       ],
     ],
-    [
-      "Rule",
-      (row) =>
-        row.cron
-          ? [mono(row.cron), h("div.muted", {}, row.tz)]
-          : `every ${duration(row.every_ms, 4)}`,
-    ],
+    ["Rule", rule],
     ["Status", status],
+    ["Last run", (row) => lastRun(row, fromNow)],
     ["Next run", (row) => (row.next_ts ? relative(row.next_ts) : muted("–"))],
-    [
-      "Upcoming runs",
-      (row) =>
-        h(
-          "div.runs",
-          {},
-          row.next_runs.map((ms) => h("time", { title: moment(ms) }, minute(ms))),
-        ),
-    ],
-    ["", toggle, "actions"],
+    ["Upcoming runs", upcoming],
+    ["Payload", preview, "rest"],
+    ["", actions, "actions"],
   ];
   return [
     heading("Schedules", "Rules that publish an event at each occurrence."),
@@ -60,13 +74,67 @@ export async function schedules(params) {
   ];
 }
 
+export async function schedule({ name }) {
+  const found = await get(path`/schedules/${name}`, { runs: 10 });
+  const { topic, warning } = found;
+  const pastRuns = { topic, state: "fired", by: "text", q: `${name}/` };
+  const optional = (label, ms, show) => (ms ? [[label, show(ms)]] : []);
+  return [
+    heading(
+      [name, " ", status(found)],
+      ["Schedule that publishes to ", link(topic, "events", { topic })],
+      linkButton("Past runs", "events", pastRuns),
+      actions(found),
+    ),
+    warning && notice(withCode(warning)),
+    details(found, [
+      ["Rule", rule(found)],
+      ["Last run", lastRun(found, time)],
+      ["Upcoming runs", upcoming(found)],
+      ["Missed runs", `catch up: ${found.catch_up}`],
+      ["Overlapping runs", found.overlap],
+      ...optional("Jitter", found.jitter_ms, duration),
+      ...optional("Expires after", found.expires_after_ms, duration),
+      ...optional("Starts", found.start_ms, time),
+      ...optional("Ends", found.end_ms, time),
+      ["Key", keyLink(topic, found)],
+      ["Changed", time(found.put_ts)],
+    ]),
+  ];
+}
+
+const rule = ({ cron, tz, every_ms }) =>
+  cron ? [h("code", {}, cron), h("div.muted", {}, tz)] : `every ${duration(every_ms, 4)}`;
+
+const lastRun = (row, show) =>
+  row.last_id
+    ? link(show(row.last_ts), "event", { topic: row.topic, id: row.last_id, ...keyOf(row) })
+    : muted("–");
+
+const upcoming = ({ next_runs }) =>
+  h(
+    "div.runs",
+    {},
+    next_runs.map((ms) => h("time", { title: moment(ms) }, minute(ms))),
+  );
+
 function status({ paused, next_ts }) {
   if (paused) return badge("paused", "warn");
   return next_ts ? badge("active", "good") : badge("ended");
 }
 
-function toggle({ name, paused }) {
-  const action = paused ? RESUME : PAUSE;
-  const run = () => request("POST", path`/schedules/${name}/${action.verb.toLowerCase()}`);
-  return button(action.verb, () => confirm({ ...action, noun: "schedule", subject: name, run }));
+function actions(row) {
+  const { name, topic, paused } = row;
+  const post = (verb) => request("POST", path`/schedules/${name}/${verb.toLowerCase()}`);
+  const ask = (action, run) => () => confirm({ ...action, noun: "schedule", subject: name, run });
+  const toggle = paused ? RESUME : PAUSE;
+  const run = async () =>
+    go("event", { topic, id: (await post("trigger")).message_id, ...keyOf(row) });
+  return [
+    button("Run now", ask(RUN, run)),
+    button(
+      toggle.verb,
+      ask(toggle, () => post(toggle.verb)),
+    ),
+  ];
 }

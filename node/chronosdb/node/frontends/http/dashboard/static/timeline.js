@@ -1,9 +1,11 @@
-// The first screen: pending events by due time and topic, and recent lateness.
+// The first screen: pending events by due time and topic, and the last hour.
 
 import { ApiError, get } from "./api.js";
-import { barChart, lineChart, linearScale, logScale, sparkline, swatch } from "./charts.js";
+import { barChart, sparkline, swatch } from "./charts.js";
 import { h } from "./dom.js";
-import { DAY_MS, clock, compact, date, duration, minute, number, plural, sum } from "./format.js";
+import { DAY_MS, clock, date, duration, minute, number, plural, sum } from "./format.js";
+import { history } from "./history.js";
+import { newTopicButton } from "./topics.js";
 import {
   card,
   counts,
@@ -11,6 +13,7 @@ import {
   heading,
   href,
   link,
+  linkButton,
   muted,
   notice,
   pager,
@@ -21,8 +24,6 @@ const COLORS = 8;
 const OTHER = "var(--other)";
 const PAGE_ROWS = 100;
 const OVERDUE_MS = 5000;
-/** The last bound of the lateness histogram, which also stands for anything later. */
-const LATENESS_MAX_MS = 3_600_000;
 const BUCKETS = { hour: "minute", day: "half hour", month: "day", year: "week" };
 
 /** The busiest topics get a color each, and keep it while the page is open. */
@@ -36,7 +37,10 @@ export function dueOn(axes, axis, topic) {
 }
 
 export async function timeline(params) {
-  const data = await get("/timeline", { topic: params.topic });
+  const [data, past] = await Promise.all([
+    get("/timeline", { topic: params.topic }),
+    history(params.topic),
+  ]);
   if (!data.topics.length) return [heading("Timeline", "What fires when"), firstSteps()];
   if (data.topics.every((topic) => topic.unknown === topic.partitions))
     throw new ApiError(503, "No partition reported its events.");
@@ -72,7 +76,7 @@ export async function timeline(params) {
       axes.map((one) => rangeTile(axes, one, topics, params, one === axis)),
     ),
     dueChart(axis, topics),
-    activityCharts(data),
+    past,
     topicTable(axis, topics, params),
   ];
 }
@@ -83,6 +87,7 @@ function firstSteps() {
     "No topics yet",
     "There is no topic that you may see. Create one and schedule an event:",
     h("pre", {}, commands),
+    newTopicButton(),
   );
 }
 
@@ -157,56 +162,19 @@ function dueChart(axis, topics) {
   );
 }
 
-function activityCharts({ activity, now_ms }) {
-  const chart = (title, lines, scale, format, idle) => {
-    const hasData = activity.some((period) => lines[0].value(period) !== null);
-    if (!hasData)
-      return card(title, null, h("div.idle", {}, activity.length ? idle : "Measuring…"));
-    const keys = lines.map(({ name, color, value }) =>
-      h("span.key", {}, swatch(color), name, h("b", {}, format(value(activity.at(-1))))),
-    );
-    return card(title, keys, lineChart(activity, now_ms, lines, scale));
-  };
-  const percentile = (name, color) => ({ name, color, value: (period) => period[`${name}_ms`] });
-  const rate = (name, color) => ({
-    name,
-    color,
-    value: (period) => (1000 * period[name]) / period.duration_ms,
-  });
-  return h(
-    "div.pair",
-    {},
-    chart(
-      "Delivery lateness",
-      [percentile("p99", "var(--series-2)"), percentile("p50", "var(--series-0)")],
-      logScale,
-      latenessBound,
-      "No recent deliveries",
-    ),
-    chart(
-      "Events per second",
-      [rate("published", "var(--series-0)"), rate("fired", "var(--series-1)")],
-      linearScale,
-      compact,
-    ),
-  );
-}
-
-function latenessBound(ms) {
-  if (ms === null) return "–";
-  return ms < LATENESS_MAX_MS ? `≤ ${duration(ms)}` : "> 10m";
-}
-
 function topicTable(axis, topics, params) {
   const first = Number(params.cursor) || 0;
   const next = first + PAGE_ROWS < topics.length && first + PAGE_ROWS;
   const linked = (count, view, topic) =>
     count ? link(number(count), view, { topic: topic.name }) : muted(count ?? "–");
   const reported = (cell) => (t) => (t.unknown < t.partitions ? cell(t) : muted("unknown"));
-  const highestLag = (t) => Math.max(0, ...Object.values(t.lag));
+  const highestLag = (t) => {
+    const lags = Object.values(t.lag);
+    return lags.length ? linked(Math.max(...lags), "groups", t) : muted("no groups");
+  };
   return card(
     "Topics",
-    null,
+    newTopicButton(),
     table(topics.slice(first, first + PAGE_ROWS), [
       [
         "Topic",
@@ -218,9 +186,10 @@ function topicTable(axis, topics, params) {
       [`Next ${axis.name}`, (t) => sparkline(t.shown, colorOf(t)), "fifth"],
       ["Due", reported((t) => number(sum(t.shown))), "number"],
       ["Pending", reported((t) => linked(t.pending, "events", t)), "number"],
-      ["Highest lag", reported((t) => linked(highestLag(t), "groups", t)), "number"],
+      ["Highest lag", reported(highestLag), "number"],
       ["Dead letters", (t) => linked(t.letters, "dead-letters", t), "number"],
       counts("Partitions", "partitions"),
+      ["", (t) => linkButton("Settings", "topic", { name: t.name }), "actions"],
     ]),
     pager("timeline", params, next),
   );

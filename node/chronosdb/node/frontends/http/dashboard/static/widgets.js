@@ -24,11 +24,15 @@ export const mono = (text) => h("span.mono", { title: text.textContent ?? text }
 export const badge = (text, tone = "plain") => h(`span.badge.${tone}`, {}, text);
 export const notice = (text, tone = "warn") => h(`p.notice.${tone}`, {}, text);
 export const field = (label, input) => h("label", {}, h("span", {}, label), input);
+export const input = (name, attributes) => h("input", { name, autocomplete: "off", ...attributes });
+export const sideBySide = (...fields) => h("div.fields", {}, fields);
 export const toolbar = (...tools) => h("div.tools", {}, tools);
 export const button = (text, onclick, tone = "plain") =>
   h(`button.${tone}`, { type: "button", onclick }, text);
 export const meter = (value, most) =>
   h("span.meter", {}, h("i", { style: `width:${(100 * value) / (most || 1)}%` }));
+
+export const linkButton = (text, view, params) => h("a.button", { href: href(view, params) }, text);
 
 /** Show a time relative to now. `tick` keeps it current in a list that is not reloaded. */
 export const fromNow = (ms) => h("span", { "data-ms": ms }, relative(ms));
@@ -80,7 +84,9 @@ export const figures = (values) =>
 export function table(rows, columns) {
   const head = columns.map(([title, , kind]) => h("th", { scope: "col", class: kind }, title));
   const cells = (row) =>
-    columns.map(([title, cell, kind]) => h("td", { class: kind, "data-title": title }, cell(row)));
+    columns.map(([title, cell, kind]) =>
+      h("td", { class: kind, "data-title": title instanceof Node ? "" : title }, cell(row)),
+    );
   const body = rows.map((row) => h("tr", {}, cells(row)));
   return h(
     "div.scroll",
@@ -98,7 +104,7 @@ export const counts = (title, name) => [
 
 export function pager(view, params, next) {
   if (!next && !params.cursor) return null;
-  const page = (text, cursor) => h("a.button", { href: href(view, { ...params, cursor }) }, text);
+  const page = (text, cursor) => linkButton(text, view, { ...params, cursor });
   return h("div.pager", {}, params.cursor && page("First page"), next && page("Next page", next));
 }
 
@@ -134,7 +140,7 @@ export function failure(error) {
     error.message,
     toolbar(
       button("Try again", refresh),
-      error.status === 503 && h("a.button", { href: href("cluster") }, "Check the cluster"),
+      error.status === 503 && linkButton("Check the cluster", "cluster"),
     ),
   );
 }

@@ -1,0 +1,75 @@
+// An event's key, headers and payload.
+
+import { get, path } from "./api.js";
+import { ask } from "./dialogs.js";
+import { h } from "./dom.js";
+import { content, indented, plural, size } from "./format.js";
+import { button, card, link, mono, muted, properties } from "./widgets.js";
+
+export const PREVIEW_BYTES = 120;
+const PAYLOAD_BYTES = 256 * 1024;
+
+export const keyOf = ({ key, key_base64 }) => ({ key, key_base64 });
+export const preview = (event) => mono(content(event, "payload"));
+export const eventLink = (topic, event) =>
+  mono(link(event.message_id, "event", { topic, id: event.message_id, ...keyOf(event) }));
+export const keyLink = (topic, event) =>
+  event.key
+    ? link(event.key, "events", { topic, by: "key", q: event.key })
+    : content(event, "key") || muted("none");
+
+/** The event that was fetched last. Its payload is not fetched again while its page refreshes. */
+let known = {};
+
+/** Get an event with the part of its payload that a page shows. */
+export async function fetchEvent(topic, params) {
+  const identify = (event) => [topic, event.partition, event.offset, event.published_ts].join();
+  if (known.id === params.id) {
+    const { state, schedule_ts, ...event } = await read(topic, params, 0);
+    if (identify(event) === known.identity) return { ...known.event, state, schedule_ts };
+  }
+  const event = await read(topic, params, PAYLOAD_BYTES);
+  known = { id: params.id, identity: identify(event), event };
+  return event;
+}
+
+const read = (topic, params, max_payload) =>
+  get(path`/topics/${topic}/event`, { message_id: params.id, ...keyOf(params), max_payload });
+
+/** Show [name, value] pairs about an event or schedule, and its headers and payload. */
+export function details(event, pairs, topic) {
+  const isCut = event.payload_bytes > PAYLOAD_BYTES;
+  const about = [
+    plural(event.payload_bytes, "byte"),
+    event.payload_base64 && ", in hexadecimal",
+    isCut && `; the first ${size(PAYLOAD_BYTES)} are shown`,
+  ];
+  const headers = Object.entries(event.meta).map(([name, value]) => [
+    name,
+    typeof value === "string" ? value : JSON.stringify(value),
+  ]);
+  const whole = async () => (isCut ? read(topic, { ...event, id: event.message_id }) : event);
+  const failed = (error) => ask({ title: "Could not download this", effect: error.message });
+  return [
+    h(
+      "div.pair",
+      {},
+      card("Details", null, properties(pairs)),
+      card("Headers", null, headers.length ? properties(headers) : h("div.idle", {}, "No headers")),
+    ),
+    card(
+      "Payload",
+      [muted(about), button("Download", () => whole().then(download).catch(failed))],
+      event.payload_bytes > 0 &&
+        h("pre.long", { tabindex: 0 }, indented(content(event, "payload"), isCut)),
+    ),
+  ];
+}
+
+function download({ payload, payload_base64, message_id, name }) {
+  const bytes = payload ?? Uint8Array.from(atob(payload_base64), (c) => c.charCodeAt(0));
+  const href = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
+  const extension = payload === undefined ? "bin" : /^\s*[{[]/.test(payload) ? "json" : "txt";
+  h("a", { href, download: `${message_id ?? name}.${extension}` }).click();
+  setTimeout(() => URL.revokeObjectURL(href), 60_000);
+}

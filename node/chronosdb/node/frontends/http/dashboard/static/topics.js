@@ -1,0 +1,116 @@
+// A topic's settings, and the forms that create a topic and change them.
+
+import { get, path, request } from "./api.js";
+import { ask } from "./dialogs.js";
+import { h } from "./dom.js";
+import { duration, number, plural, size } from "./format.js";
+import { publishButton } from "./publish.js";
+import {
+  button,
+  card,
+  field,
+  fromNow,
+  go,
+  heading,
+  input,
+  linkButton,
+  muted,
+  sideBySide,
+  table,
+} from "./widgets.js";
+
+const SETTINGS = {
+  max_attempts: "Failures before an event becomes a dead letter",
+  ack_timeout_ms: "Length of a delivery lease",
+  backoff_ms: "First retry delay",
+  backoff_max_ms: "Longest retry delay",
+  dedup_window_ms: "How long ids are remembered",
+  retention_ms: "Age at which finished events are deleted",
+  retention_bytes: "Size of a partition's log at which they are deleted",
+  max_delay_ms: "How far ahead an event may be due",
+  max_pending: "Pending events per partition",
+  replication: "Replicas per partition",
+  min_insync: "Smallest in-sync set that accepts publishes",
+  acks: "Replicas that sync before a publish returns",
+};
+const ACKS = ["leader", "quorum", "all"];
+
+export async function topic({ name }) {
+  const info = await get(path`/topics/${name}`);
+  const rows = Object.keys({ ...SETTINGS, ...info.settings });
+  const views = { Timeline: "timeline", Events: "events", Groups: "groups", Replicas: "cluster" };
+  return [
+    heading(
+      name,
+      [`Topic with ${plural(info.partitions, "partition")}, created `, fromNow(info.created_ms)],
+      Object.entries(views).map(([title, view]) => linkButton(title, view, { topic: name })),
+      publishButton([info], name),
+    ),
+    card(
+      "Settings",
+      null,
+      table(rows, [
+        ["Setting", (setting) => h("code", {}, setting)],
+        ["Value", (setting) => shown(setting, info.settings[setting]) ?? muted("node's default")],
+        ["Meaning", (setting) => muted(SETTINGS[setting]), "rest"],
+        ["", (setting) => button("Change", () => change(info, setting)), "actions"],
+      ]),
+    ),
+  ];
+}
+
+function shown(setting, value) {
+  if (value === undefined || typeof value === "string") return value;
+  if (setting === "acks") return ACKS[value];
+  if (setting.endsWith("_ms"))
+    return duration(value, 4) + (value > 1000 && value % 1000 ? ` ${value % 1000} ms` : "");
+  return setting.endsWith("_bytes") ? size(value) : number(value);
+}
+
+function change({ name, settings }, setting) {
+  const [unit] = setting.match(/_ms$|_bytes$|^acks$/) ?? [];
+  const example = { _ms: "30s, 5m, 7d", _bytes: "500MB, 10GB", acks: ACKS.join(", ") }[unit];
+  const now = shown(setting, settings[setting]) ?? "the node's default";
+  ask({
+    title: `Change ${setting}`,
+    verb: "Save",
+    subject: `${name}: now ${now}`,
+    effect: [
+      `${SETTINGS[setting] ?? setting}. It applies at once.`,
+      setting.startsWith("retention") && " Events that it deletes cannot be restored.",
+    ],
+    fields: field(
+      "New value, or “default”",
+      input("value", { placeholder: example, required: true }),
+    ),
+    async run(fields) {
+      const value = fields.value.trim();
+      if (unit === "_ms" && /^[1-9]\d*$/.test(value))
+        throw new Error(`Add a unit, as in ${example}.`);
+      const changed = { [setting]: value === "default" ? null : value };
+      await request("PATCH", path`/topics/${name}`, { settings: changed });
+      return `Changed ${setting}.`;
+    },
+  });
+}
+
+export const newTopicButton = () =>
+  button("New topic", () =>
+    ask({
+      title: "New topic",
+      verb: "Create",
+      effect: "The number of partitions cannot be changed later.",
+      fields: sideBySide(
+        field("Name", input("name", { required: true })),
+        field(
+          "Partitions",
+          input("partitions", { type: "number", min: 1, value: 1, required: true }),
+        ),
+      ),
+      async run({ name, partitions }) {
+        await request("PUT", path`/topics/${name}`, { partitions: Number(partitions) });
+        go("topic", { name });
+        return `Topic ${name} is ready.`;
+      },
+    }),
+  );
