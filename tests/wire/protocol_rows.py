@@ -68,6 +68,7 @@ _WORDS: dict[type, Callable[[Any], str]] = {
     i.IntType: _int,
     i.StrType: _str,
     i.BytesType: _bin,
+    i.FloatType: lambda _: "float",
     i.BoolType: lambda _: "bool",
     i.NoneType: lambda _: "nil",
     i.AnyType: lambda _: "any",

@@ -5,15 +5,16 @@ from typing import get_args
 import msgspec
 import pytest
 
+from chronosdb.node.peers.fanout_messages import PeerRequest, PeerResponse
 from chronosdb.wire import messages as m
 
 KINDS = {*get_args(m.ClientMessage), *get_args(m.ServerMessage)}
 
 
-def test_tags_are_unique_and_below_those_of_peer_messages() -> None:
-    tags = [kind.__struct_config__.tag for kind in KINDS]
+def test_tags_are_unique_also_among_peer_messages() -> None:
+    kinds = {*KINDS, *get_args(PeerRequest), *get_args(PeerResponse)}
+    tags = [kind.__struct_config__.tag for kind in kinds]
     assert len(set(tags)) == len(tags)
-    assert all(0 < tag < 200 for tag in tags)  # Peer messages start at 200.
 
 
 def test_every_message_fits_an_array_with_a_header_of_one_byte() -> None:

@@ -44,6 +44,7 @@ from chronosdb.wire.errors import (
 from chronosdb.wire.event import Event
 from chronosdb.wire.messages import (
     Access,
+    GroupControls,
     GroupInfo,
     GroupMember,
     GroupMove,
@@ -72,6 +73,7 @@ __all__ = [
     "Delivery",
     "DeliveryBatch",
     "Event",
+    "GroupControls",
     "GroupInfo",
     "GroupMember",
     "GroupMove",

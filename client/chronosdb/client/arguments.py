@@ -10,9 +10,11 @@ import datetime as dt
 import math
 import re
 from collections.abc import Callable, Iterable, Mapping
-from typing import Final, TypeGuard
+from contextlib import suppress
+from typing import Any, Final, TypeGuard
 
 from chronosdb.client.time_warning import warn_if_implausible
+from chronosdb.wire.controls import RATES, check_controls
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time, epoch_ms
@@ -94,6 +96,23 @@ def check_setting(name: str, value: object) -> int:
     if isinstance(value, str):
         raise InvalidArgument(f"invalid {name}: {_shown(value)} is not a whole number")
     return check_count(name, value, -(2**63), 2**63 - 1)
+
+
+def check_group_settings(
+    settings: Mapping[str, object], reset: Iterable[str] = ()
+) -> tuple[dict[str, int | float], list[str]]:
+    """Convert group settings to numbers; return them, and the names to reset or given as None."""
+    names = [*check_reset(reset), *(name for name, value in settings.items() if value is None)]
+    check_controls({}, [*settings, *names])
+    numbers: dict[str, Any] = {name: v for name, v in settings.items() if v is not None}
+    for name, value in numbers.items():
+        if isinstance(value, str) and name in RATES:
+            with suppress(ValueError):
+                numbers[name] = float(value)
+        elif isinstance(value, str):
+            numbers[name] = check_setting(name, value)
+    check_controls(numbers, names)
+    return numbers, names
 
 
 def check_reset(names: Iterable[str]) -> list[str]:

@@ -21,6 +21,7 @@ from chronosdb.client.arguments import (
     check_buffer_bytes,
     check_count,
     check_credits,
+    check_group_settings,
     check_mode,
     check_name,
     check_partitions,
@@ -28,6 +29,7 @@ from chronosdb.client.arguments import (
     check_safety,
     check_settings,
     check_start,
+    check_text,
     due_time,
     span_ms,
     time_ms,
@@ -73,8 +75,21 @@ from chronosdb.wire.event import (
     check_message_id,
 )
 from chronosdb.wire.json_payload import NO_JSON, payload_of
-from chronosdb.wire.limits import MAX_BATCH_EVENTS, MAX_DELAY_MS, MAX_TIME_MS, MIN_TIME_MS
-from chronosdb.wire.messages import GroupInfo, GroupMove, GroupSummary, NodeStats, TopicInfo
+from chronosdb.wire.limits import (
+    MAX_BATCH_EVENTS,
+    MAX_DELAY_MS,
+    MAX_PAUSE_REASON_CHARS,
+    MAX_TIME_MS,
+    MIN_TIME_MS,
+)
+from chronosdb.wire.messages import (
+    GroupControls,
+    GroupInfo,
+    GroupMove,
+    GroupSummary,
+    NodeStats,
+    TopicInfo,
+)
 from chronosdb.wire.retention import RetentionWarning, window_warning
 
 
@@ -716,6 +731,80 @@ class Client:
         check_name("group", name)
         reply = await self._cluster.call(m.DescribeGroup(0, topic, name))
         return reply.group
+
+    async def create_group(
+        self, topic: str, group: str, *, mode: str | None = None, start: Time = "earliest"
+    ) -> GroupControls:
+        """Create a group before its consumers start, so that retention keeps its events.
+
+        An existing group stays where it is. `mode` and `start` are as for `consume`, and the mode
+        may also be "kafka". By default, an existing group keeps its mode and a new one is "shared".
+
+        Raises:
+            NotFound: no such topic.
+            Conflict: the group exists with another mode.
+        """
+        return await self._create_group(topic, group, mode, start, None)
+
+    async def _create_group(
+        self, topic: str, group: str, mode: str | None, start: Time, handler_rate: float | None
+    ) -> GroupControls:
+        check_name("topic", topic)
+        check_name("group", group)
+        if mode is not None and mode != "kafka":
+            check_mode(mode)
+        place = check_start(start, "start", self._seams.now_ms())
+        request = m.CreateGroup(0, topic, group, mode, place, handler_rate)
+        return (await self._cluster.call(request)).controls
+
+    async def pause_group(self, topic: str, group: str, *, reason: str = "") -> GroupControls:
+        """Stop deliveries to a group until `resume_group`, without using any attempts.
+
+        Running handlers finish, and members return the events that they have only buffered.
+
+        Raises:
+            NotFound: no such topic or group.
+            Conflict: it is a Kafka group.
+        """
+        check_name("topic", topic)
+        check_name("group", group)
+        check_text("reason", reason, MAX_PAUSE_REASON_CHARS)
+        return (await self._cluster.call(m.PauseGroup(0, topic, group, reason))).controls
+
+    async def resume_group(self, topic: str, group: str) -> GroupControls:
+        """Continue deliveries to a paused group. The errors are those of `pause_group`."""
+        check_name("topic", topic)
+        check_name("group", group)
+        return (await self._cluster.call(m.ResumeGroup(0, topic, group))).controls
+
+    async def update_group(
+        self,
+        /,
+        topic: str,
+        group: str,
+        *,
+        reset: Iterable[str] = (),
+        **settings: float | str | None,
+    ) -> GroupControls:
+        """Change limits and retry settings of a live group, and keep its others.
+
+        Args:
+            topic: The group's topic.
+            group: The group's name.
+            reset: The settings to remove. Passing a setting as None does the same.
+            **settings: `rate` limits the deliveries per second, and `concurrency` the
+                unacknowledged events, of all members together. `max_attempts`, `ack_timeout_ms`,
+                `backoff_ms` and `backoff_max_ms` replace the topic's.
+
+        Raises:
+            NotFound: no such topic or group.
+            InvalidArgument: a setting is unknown, out of bounds, or contradicts another.
+            Conflict: it is a Kafka group.
+        """
+        check_name("topic", topic)
+        check_name("group", group)
+        request = m.UpdateGroup(0, topic, group, *check_group_settings(settings, reset))
+        return (await self._cluster.call(request)).controls
 
     async def reset_group(
         self,

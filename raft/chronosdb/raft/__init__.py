@@ -31,6 +31,7 @@ from chronosdb.raft.machine.commands import (
     Move,
     Noop,
     PartitionChange,
+    PauseGroup,
     PauseSchedule,
     PlanMoves,
     PutAssignment,
@@ -49,6 +50,7 @@ from chronosdb.raft.machine.commands import (
     SetReplication,
     SwapAccount,
     SwapWebhook,
+    UpdateGroup,
     UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode, encode
@@ -117,6 +119,7 @@ __all__ = [
     "Outcome",
     "OutcomeUnknownError",
     "PartitionChange",
+    "PauseGroup",
     "PauseSchedule",
     "PlanMoves",
     "PutAssignment",
@@ -148,6 +151,7 @@ __all__ = [
     "SwapWebhook",
     "TopicInfo",
     "Transport",
+    "UpdateGroup",
     "UpdateTopic",
     "WebhookRecord",
     "decode",

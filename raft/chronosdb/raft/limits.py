@@ -11,6 +11,7 @@ TOPICS_MAX = 10_000
 PARTITIONS_PER_TOPIC_MAX = 1_024
 PARTITIONS_MAX = 100_000
 GROUPS_MAX = 100_000
+PAUSE_REASON_CHARS_MAX = 256
 NODES_MAX = 1_000
 ADDRESS_CHARS_MAX = 255
 #: More voters would slow commits and elections without making a cluster safer.

@@ -12,6 +12,7 @@ from chronosdb.sched.group import Failure, Grant, GroupQueue
 from chronosdb.sched.keyed import KeyedQueue
 from chronosdb.sched.lease import Lease, LeaseTable
 from chronosdb.sched.pending import PendingSet
+from chronosdb.sched.quota import Demand, Limits, Quota, Share
 from chronosdb.sched.recurrence import Recurrence
 from chronosdb.sched.retry import ATTEMPTS_MAX, RetryPolicy
 from chronosdb.sched.retry_queue import RetryQueue
@@ -27,14 +28,17 @@ __all__ = [
     "CatchUp",
     "CorruptStateError",
     "Cursor",
+    "Demand",
     "Failure",
     "Grant",
     "GroupQueue",
     "KeyedQueue",
     "Lease",
     "LeaseTable",
+    "Limits",
     "PendingSet",
     "PolicyError",
+    "Quota",
     "Recurrence",
     "RecurrenceError",
     "Retry",
@@ -46,6 +50,7 @@ __all__ = [
     "RunMap",
     "RunSet",
     "SchedError",
+    "Share",
     "Wanted",
     "Wheel",
     "assign",

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
 from typing import Final
 
 from chronosdb.sched.errors import PolicyError
@@ -50,6 +51,19 @@ class RetryPolicy:
         _check("multiplier", self.multiplier, 1, MULTIPLIER_MAX)
         _check("jitter", self.jitter, 0, 1)
         _check("max_waiting", self.max_waiting, 1, math.inf)
+
+    def overridden(self, settings: Mapping[str, int]) -> RetryPolicy:
+        """Return this policy with a group's own settings. The cap wins over a longer backoff."""
+        if not settings:
+            return self
+        cap_ms = settings.get("backoff_max_ms", self.backoff_max_ms)
+        return replace(
+            self,
+            max_attempts=settings.get("max_attempts", self.max_attempts),
+            ack_timeout_ms=settings.get("ack_timeout_ms", self.ack_timeout_ms),
+            backoff_ms=min(settings.get("backoff_ms", self.backoff_ms), cap_ms),
+            backoff_max_ms=cap_ms,
+        )
 
     def exhausted(self, failures: int) -> bool:
         """Tell whether an event must be dead-lettered after this number of failures."""

@@ -57,6 +57,8 @@ COMMANDS: tuple[c.Command, ...] = (
     c.SwapWebhook("t", "g", b"", b"definition", b"keys"),
     c.UpdateTopic("orders", 1, {}, {"max_attempts": 3}),
     c.PutClusterSettings({"replication": 3}),
+    c.UpdateGroup("orders", "billing", {"concurrency": 4}, ("rate",)),
+    c.PauseGroup("orders", "billing", True, "incident"),
     c.DeleteGroup("orders", "billing"),
     c.DeleteTopic("orders", 1),
     c.Noop(),

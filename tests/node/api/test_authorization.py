@@ -67,6 +67,13 @@ REQUESTS = [
     (m.ListGroups(0, "idle"), "describe topic idle"),
     (m.DescribeGroup(0, "idle", "g"), "describe group idle g"),
     (m.ResetGroup(0, "t", "g", "latest", False, True), "administer group t g"),
+    (
+        m.CreateGroup(0, "idle", "new", None, "earliest"),
+        "describe group idle new, administer group idle new",
+    ),
+    (m.PauseGroup(0, "idle", "g", ""), "administer group idle g"),
+    (m.ResumeGroup(0, "idle", "g"), "administer group idle g"),
+    (m.UpdateGroup(0, "idle", "g", {"rate": 1}, []), "administer group idle g"),
     (m.DeleteGroup(0, "idle", "g"), "administer group idle g"),
     (m.ListDeadLetters(0, "t.dlq", 0, 0, 1), "read topic t.dlq"),
     (m.SettleDeadLetters(0, "t.dlq", 0, RUNS, "purged"), "change topic t.dlq"),

@@ -1,4 +1,4 @@
-"""`chronos group`: inspect, reset and delete consumer groups."""
+"""`chronos group`: create, inspect, control, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ from typing import Any
 
 import click
 
-from chronosdb.client import GroupInfo, GroupMove, GroupSummary
+from chronosdb.client import GroupControls, GroupInfo, GroupMove, GroupSummary
+from chronosdb.client.arguments import MODES, check_group_settings
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.output import counted
@@ -17,6 +18,7 @@ from chronosdb.client.cli.time_options import (
 from chronosdb.client.cli.values import (
     format_age,
     format_time,
+    parse_header,
     parsed_by,
     struct_json,
 )
@@ -24,7 +26,96 @@ from chronosdb.client.cli.values import (
 
 @click.group(cls=Group)
 def group() -> None:
-    """Inspect, reset and delete consumer groups."""
+    """Create, inspect, pause, limit, reset and delete consumer groups."""
+
+
+@group.command()
+@click.argument("topic")
+@click.argument("name", metavar="GROUP")
+@click.option(
+    "--mode",
+    type=click.Choice((*MODES, "kafka")),
+    help="How members share events; see `chronos consume --help`."
+    "  [default: the mode of the group, or shared if it is new]",
+)
+@click.option(
+    "--start",
+    default="earliest",
+    show_default=True,
+    callback=parsed_by(cli_start),
+    metavar="earliest|latest|TIME",
+    help="Where a new group starts. An existing group does not move.",
+)
+@tz_option
+@pass_app
+def create(app: App, topic: str, name: str, mode: str | None, start: str | int) -> None:
+    """Create a group before its consumers start, so that retention keeps its events.
+
+    This also succeeds if the group already exists with the same mode.
+    """
+    controls = app.run(lambda db: db.create_group(topic, name, mode=mode, start=start))
+    _show_controls(app, topic, name, controls)
+
+
+@group.command()
+@click.argument("topic")
+@click.argument("name", metavar="GROUP")
+@click.option("--reason", default="", help="Why, for whoever looks at the group next.")
+@pass_app
+def pause(app: App, topic: str, name: str, reason: str) -> None:
+    """Stop deliveries to a group until it is resumed.
+
+    Running handlers finish, and no attempts are used. Publishing continues.
+    """
+    _show_controls(app, topic, name, app.run(lambda db: db.pause_group(topic, name, reason=reason)))
+
+
+@group.command()
+@click.argument("topic")
+@click.argument("name", metavar="GROUP")
+@pass_app
+def resume(app: App, topic: str, name: str) -> None:
+    """Continue deliveries to a paused group."""
+    _show_controls(app, topic, name, app.run(lambda db: db.resume_group(topic, name)))
+
+
+@group.command()
+@click.argument("topic")
+@click.argument("name", metavar="GROUP")
+@click.option("--rate", type=float, help="Most deliveries per second, to all members together.")
+@click.option("--concurrency", type=int, help="Most unacked events, in all members together.")
+@click.option(
+    "--set",
+    "settings",
+    metavar="NAME=VALUE",
+    multiple=True,
+    callback=parsed_by(parse_header),
+    help="Replace a retry setting of the topic: max_attempts=3, ack_timeout_ms=5m, backoff_ms,"
+    " backoff_max_ms. Repeatable.",
+)
+@click.option(
+    "--reset",
+    metavar="NAME",
+    multiple=True,
+    help="Remove a limit or setting, such as rate, or the handler_rate that a worker stored.",
+)
+@pass_app
+def update(
+    app: App,
+    /,
+    topic: str,
+    name: str,
+    settings: tuple[tuple[str, str], ...],
+    reset: tuple[str, ...],
+    **limits: float | None,
+) -> None:
+    """Change a group's limits and retry settings while it is in use."""
+    given = {**dict(settings), **{word: one for word, one in limits.items() if one is not None}}
+    if not given and not reset:
+        raise click.UsageError("Nothing to change: give --rate, --concurrency, --set or --reset.")
+    changes, names = check_group_settings(given, reset)
+    controls = app.run(lambda db: db.update_group(topic, name, reset=names, **changes))
+    _show_controls(app, topic, name, controls)
 
 
 @group.command("list")
@@ -39,6 +130,8 @@ def list_groups(app: App, topic: str) -> None:
         return
     rows = [(g.name, g.mode, g.members, g.lag, format_time(g.created_ms)) for g in groups]
     app.output.table(("group", "mode", "members", "lag", "created"), rows)
+    if paused := [g.name for g in groups if g.controls.paused]:
+        app.output.note(f"paused: {', '.join(paused)}")
     if groups and groups[0].unknown:
         app.output.note(
             f"totals exclude {counted(groups[0].unknown, 'partition')} that did not respond"
@@ -60,6 +153,7 @@ def show(app: App, topic: str, name: str) -> None:
         ("mode", info.mode),
         ("created", format_time(info.created_ms)),
         ("generation", info.generation),
+        *_control_rows(info.controls),
         ("lag", f"{counted(info.lag, 'event')}, the oldest due {format_age(info.lag_ms)} ago")
         if info.lag
         else ("lag", "none"),
@@ -134,6 +228,26 @@ def delete(app: App, topic: str, name: str, yes: bool) -> None:
         app.output.text([f'group "{name}" of topic "{topic}" was deleted'])
 
 
+def _show_controls(app: App, topic: str, name: str, controls: GroupControls) -> None:
+    if app.json:
+        app.output.json({"topic": topic, "group": name, "controls": struct_json(controls)})
+    else:
+        app.output.key_values([("group", f"{name} of topic {topic}"), *_control_rows(controls)])
+
+
+def _control_rows(controls: GroupControls) -> list[tuple[str, object]]:
+    state = "active"
+    if controls.paused_ms is not None:
+        reason = f": {controls.pause_reason}" if controls.pause_reason else ""
+        state = f"paused since {format_time(controls.paused_ms)}{reason}"
+    settings = [
+        (name, f"{value:.9g}/s" if isinstance(value, float) else value)
+        for name, value in struct_json(controls).items()
+        if value is not None and not name.startswith("pause")
+    ]
+    return [("state", state), *settings]
+
+
 def _summary(topic: str, summary: GroupSummary) -> dict[str, Any]:
     return {
         "topic": topic,
@@ -143,6 +257,7 @@ def _summary(topic: str, summary: GroupSummary) -> dict[str, Any]:
         "lag": summary.lag,
         "unknown": summary.unknown,
         "created_ms": summary.created_ms,
+        "controls": struct_json(summary.controls),
     }
 
 
@@ -156,6 +271,7 @@ def _as_json(info: GroupInfo) -> dict[str, Any]:
         "lag_ms": info.lag_ms,
         "unknown": info.unknown,
         "created_ms": info.created_ms,
+        "controls": struct_json(info.controls),
         "partitions": list(map(struct_json, info.partitions)),
         "members": list(map(struct_json, info.members)),
     }

@@ -187,6 +187,10 @@ class SyncClient(SyncWrapper[Client]):
     replay = streaming(Client.replay)
     groups = blocking(Client.groups)
     group = blocking(Client.group)
+    create_group = blocking(Client.create_group)
+    pause_group = blocking(Client.pause_group)
+    resume_group = blocking(Client.resume_group)
+    update_group = blocking(Client.update_group)
     reset_group = blocking(Client.reset_group)
     delete_group = blocking(Client.delete_group)
 

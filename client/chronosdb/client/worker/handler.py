@@ -28,6 +28,7 @@ class Handler:
     buffer_bytes: int
     timeout_s: float
     rate: float | None
+    group_rate: float | None
     max_lost_threads: int
 
 

@@ -94,6 +94,14 @@ class Supervisor:
         """Run the handlers until drained; raise the error of a subscription that failed."""
         async with AsyncExitStack() as stack:
             for handler in handlers:
+                if handler.group_rate is not None:
+                    await self._db._create_group(  # noqa: SLF001 - not public
+                        handler.topic,
+                        handler.group,
+                        handler.mode,
+                        handler.start,
+                        handler.group_rate,
+                    )
                 subscription = join_group(
                     self._db,
                     handler.topic,

@@ -27,6 +27,7 @@ from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.client.worker.signature import bind, is_async
 from chronosdb.client.worker.supervisor import Supervisor, WorkerStatus
+from chronosdb.wire.controls import check_control
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time
 
@@ -38,6 +39,8 @@ _MAX_CONCURRENCY: Final = 10_000
 _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
 #: The default number of events that are buffered besides those being handled.
 _PREFETCH: Final = 256
+#: Buffered events can start in a burst, so a handler with a `group_rate` buffers only this long.
+_GROUP_RATE_BUFFER_S: Final = 0.1
 #: By default, a handler may lose all its threads once, and this many more.
 _SPARE_THREADS: Final = 16
 
@@ -82,6 +85,7 @@ class Worker:
         concurrency: int = 1,
         timeout: Duration = 300.0,
         rate: float | None = None,
+        group_rate: float | None = None,
         mode: str | None = None,
         start: Time = "earliest",
         credits: int | None = None,  # noqa: A002 - public API name
@@ -104,6 +108,8 @@ class Worker:
             timeout: The time after which a call counts as failed. An async call is cancelled, and
                 the thread of a `def` call is replaced.
             rate: The maximum number of calls per second in this worker.
+            group_rate: The same for all workers together. It is stored with the group when the
+                worker starts. A `rate` that was set with `Client.update_group` takes precedence.
             mode: The group's mode; see `Client.consume`. By default, an existing group keeps its
                 mode and a new one is "shared".
             start: The position of a new group; see `Client.consume`.
@@ -130,6 +136,9 @@ class Worker:
         lost = concurrency + _SPARE_THREADS if max_lost_threads is None else max_lost_threads
         check_count("max_lost_threads", lost, 0, 2 * _MAX_CONCURRENCY)
         prefetch = min(_PREFETCH, math.ceil(rate or _PREFETCH))
+        if group_rate is not None:
+            check_control("rate", group_rate, "group_rate")
+            prefetch = min(prefetch, int(group_rate * _GROUP_RATE_BUFFER_S))
 
         def register(function: F) -> F:
             self._require_stopped()
@@ -152,6 +161,7 @@ class Worker:
                 buffer_bytes=buffer_bytes,
                 timeout_s=timeout_s,
                 rate=rate,
+                group_rate=group_rate,
                 max_lost_threads=lost,
             )
             return function

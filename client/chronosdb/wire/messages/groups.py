@@ -1,4 +1,4 @@
-"""Messages that list, describe, reset and delete consumer groups."""
+"""Messages that create, describe, control, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -6,8 +6,33 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
+from chronosdb.wire.limits import MAX_PAUSE_REASON_CHARS
 from chronosdb.wire.messages.base import Answer, Millis, Name, Request
 from chronosdb.wire.messages.connection import Done
+
+
+class GroupControls(Struct, frozen=True, array_like=True):
+    """A consumer group's pause, limits and retry settings.
+
+    A limit of None is no limit, and a retry setting of None is the topic's.
+
+    Attributes:
+        paused_ms: When the group was paused, in epoch ms.
+        rate: The deliveries per second to all members together.
+        concurrency: The events that all members together may hold unacknowledged.
+        handler_rate: The `group_rate` of a worker's handler. It is the `rate` unless that was set.
+    """
+
+    paused: bool = False
+    paused_ms: int | None = None
+    pause_reason: str = ""
+    rate: float | None = None
+    concurrency: int | None = None
+    max_attempts: int | None = None
+    ack_timeout_ms: int | None = None
+    backoff_ms: int | None = None
+    backoff_max_ms: int | None = None
+    handler_rate: float | None = None
 
 
 class GroupSummary(Struct, frozen=True, array_like=True):
@@ -23,6 +48,7 @@ class GroupSummary(Struct, frozen=True, array_like=True):
     members: int
     lag: int
     unknown: int = 0
+    controls: GroupControls = GroupControls()
 
 
 class GroupPartition(Struct, frozen=True, array_like=True):
@@ -79,6 +105,7 @@ class GroupInfo(Struct, frozen=True, array_like=True):
     partitions: list[GroupPartition]
     members: list[GroupMember]
     unknown: list[int] = field(default_factory=list)
+    controls: GroupControls = GroupControls()
 
     @property
     def lag(self) -> int:
@@ -156,3 +183,58 @@ class DeleteGroup(Request[Done], frozen=True, array_like=True, tag=50):
 
     topic: Name
     group: Name
+
+
+class ControlsReply(Answer, frozen=True, array_like=True, tag=360):
+    """A group's controls after a change."""
+
+    controls: GroupControls
+
+
+class CreateGroup(Request[ControlsReply], frozen=True, array_like=True, tag=361):
+    """Create a group that has no members yet, or confirm that it exists.
+
+    Without a `mode`, an existing group keeps its own and a new one is "shared".
+    """
+
+    level = 2
+    feature = "creating a group"
+
+    topic: Name
+    group: Name
+    mode: Annotated[str, Meta(pattern=r"^(ordered|shared|keyed|kafka)\Z")] | None
+    start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
+    handler_rate: float | None = None
+
+
+class PauseGroup(Request[ControlsReply], frozen=True, array_like=True, tag=362):
+    """Stop deliveries to a group."""
+
+    level = 2
+    feature = "pausing a group"
+
+    topic: Name
+    group: Name
+    reason: Annotated[str, Meta(max_length=MAX_PAUSE_REASON_CHARS)]
+
+
+class ResumeGroup(Request[ControlsReply], frozen=True, array_like=True, tag=363):
+    """Continue deliveries to a paused group."""
+
+    level = 2
+    feature = "resuming a group"
+
+    topic: Name
+    group: Name
+
+
+class UpdateGroup(Request[ControlsReply], frozen=True, array_like=True, tag=364):
+    """Change some of a group's limits and retry settings, and remove those in `reset`."""
+
+    level = 2
+    feature = "updating a group"
+
+    topic: Name
+    group: Name
+    settings: dict[str, int | float]
+    reset: list[str]

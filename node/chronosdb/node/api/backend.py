@@ -13,6 +13,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.controls import ControlAdmin
 from chronosdb.node.groups.dead_letters import DeadLetters
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
@@ -46,6 +47,7 @@ class Backend:
     transactions: Transactions
     consumers: Consumers
     groups: GroupAdmin
+    controls: ControlAdmin
     coordinator: Coordinator
     offsets: OffsetStore
     letters: DeadLetters

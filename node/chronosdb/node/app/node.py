@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from functools import cache, partial
 from importlib.metadata import version
@@ -42,11 +43,13 @@ from chronosdb.node.frontends.native.connection import Connection, ConnectionOpt
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.controls import ControlAdmin
 from chronosdb.node.groups.dead_letters import DeadLetters
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pull_server import PullServer
 from chronosdb.node.groups.puller import Puller
+from chronosdb.node.groups.steering import Steering
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
@@ -202,13 +205,12 @@ class Node:
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
         scrubber = self._scrubber(mode, overview)
         if (files := self._tls.files) is not None:
-            clock = self._env.clock
-            overview.add_check(partial(certificate_problems, files, clock, identity.node_id))
-        retention = Retention(self._env, broker)
-        settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
-        _install_hooks(broker.hooks, backend, settings, server)
+            overview.add_check(
+                partial(certificate_problems, files, self._env.clock, identity.node_id)
+            )
+        upkeep = self._partition_upkeep(mode, backend, opener, server)
         async with trio.open_nursery() as nursery:
-            for task in (self.service.run, retention.run, settings.run, backend.coordinator.run):
+            for task in (self.service.run, *upkeep, backend.coordinator.run):
                 nursery.start_soon(task)
             nursery.start_soon(self._run_history, mode, backend)
             if config.http is not None:
@@ -252,6 +254,19 @@ class Node:
         """Keep the last hour's activity, if an HTTP port of this node or another can show it."""
         if self._config.http is not None or not mode.fanout.standalone:
             await backend.histories.run()
+
+    def _partition_upkeep(
+        self, mode: NodeMode, backend: Backend, opener: PartitionOpener, server: Server
+    ) -> list[Callable[[], Awaitable[None]]]:
+        """Connect retention, topic settings and group controls to partitions; return their tasks."""
+        broker, clock, senders = backend.broker, self._env.clock, opener.loop.senders
+        retention = Retention(self._env, broker)
+        settings = LiveSettings(mode.metadata, opener.defaults, retention.wake)
+        steering = Steering(
+            mode.fanout.me, broker, mode.metadata, backend.consumers, agenda=senders, clock=clock
+        )
+        _install_hooks(broker.hooks, backend, settings, steering, server)
+        return [retention.run, settings.run, steering.run]
 
     async def _listen(self) -> Listeners:
         """Bind the native and Kafka client ports, and return the native listeners."""
@@ -327,6 +342,7 @@ class Node:
             Transactions(broker, Locator(broker, metadata, fanout), env.clock.now_ms),
             consumers,
             GroupAdmin(broker, consumers, coordinator, fanout, env.clock),
+            ControlAdmin(broker, metadata, consumers, fanout),
             coordinator,
             OffsetStore(broker, metadata, fanout, consumers, coordinator),
             DeadLetters(broker, consumers, metadata),
@@ -374,17 +390,23 @@ class Node:
 
 
 def _install_hooks(
-    hooks: PartitionHooks, backend: Backend, settings: LiveSettings, server: Server
+    hooks: PartitionHooks,
+    backend: Backend,
+    settings: LiveSettings,
+    steering: Steering,
+    server: Server,
 ) -> None:
     """Subscribe the node's components to partition lifecycle events."""
 
     def led(partition: Partition) -> None:
         backend.broker.relay.watch(partition)
         settings.add(partition)
+        steering.led(partition)
         backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:
         settings.remove(partition)
+        steering.deposed(partition)
         backend.consumers.deposed(partition)
 
     hooks.on_opened = backend.schedules.scheduler.load_occurrences

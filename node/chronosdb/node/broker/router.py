@@ -52,6 +52,8 @@ SCAN: Final = Traffic(32, timeout_ms=25_000)
 SEARCH: Final = Traffic(32, per_node=True, timeout_ms=750, times_queue=True)
 #: Leasing and settling events over HTTP.
 PULL: Final = Traffic(64, per_node=True)
+#: Requests for a share of a group's limits.
+QUOTA: Final = Traffic(32, per_node=True, timeout_ms=1000, times_queue=True)
 #: The effects of committed transactions.
 RELAY: Final = Traffic(64, per_node=True)
 

@@ -25,6 +25,7 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups import merge
 from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.controls import controls_of
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.groups.leaders import request_leaders
@@ -99,7 +100,8 @@ class GroupAdmin:
         replies = await self._collect(m.DescribeGroup(f.NO_REQUEST, topic, name), m.GroupReply)
         parts = {node: reply.group for node, reply in replies.items()}
         if self._fanout.standalone:  # Keep the member ids, which merging would renumber.
-            return replace(parts[self._fanout.me], mode=info.mode, created_ms=info.created_ms)
+            part, controls = parts[self._fanout.me], controls_of(info)
+            return replace(part, mode=info.mode, created_ms=info.created_ms, controls=controls)
         return merge.group(info, self._broker.topic(topic).partitions, parts)
 
     async def reset(

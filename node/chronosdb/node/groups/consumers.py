@@ -8,7 +8,7 @@ module covers only the partitions that this node currently leads.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -73,6 +73,8 @@ class Consumers:
         self.locks = GroupLocks()
         #: Topics being deleted. A member that joined now would never learn of the deletion.
         self._closed: set[str] = set()
+        #: Called when a partition is about to deliver to a group.
+        self.on_opened: Callable[[Partition, str], None] = lambda _partition, _group: None
 
     def next_member_id(self) -> int:
         """Return a member id that this process has not used before."""
@@ -138,6 +140,18 @@ class Consumers:
         The group is created where it is missing. Return the partitions that now serve it, omitting
         those where creation timed out. Raises the same errors as `join`.
         """
+        opened = await self._create(topic, group, mode, start)
+        for partition in opened:
+            self._open_group(partition, group, mode)
+        return opened
+
+    async def create(self, topic: str, group: str, mode: str, start: str | int) -> list[int]:
+        """Create a group without a member, as `open` does; return the partitions that have it."""
+        async with self.changing.exclusive((topic, group)):
+            self.locks.check((topic, group))
+            return [one.id.partition for one in await self._create(topic, group, mode, start)]
+
+    async def _create(self, topic: str, group: str, mode: str, start: str | int) -> list[Partition]:
         await self._broker.ensure_open(topic)
         led = self._led_of(topic)
         is_new = await self._broker.put_group(topic, group, mode)
@@ -155,11 +169,17 @@ class Consumers:
                 # Repeat if leadership changed, or a delayed deletion of the group was committed.
                 if led == before and all(group in partition.state.groups for partition in led):
                     break
-        policy = self._broker.retry_policy(topic)
-        opened = [p for p in self._led_of(topic) if group in p.state.groups]
-        for partition in opened:
-            partition.dispatcher.open_group(group, policy, keyed=mode == "keyed")
-        return opened
+        return [p for p in self._led_of(topic) if group in p.state.groups]
+
+    def _open_group(self, partition: Partition, group: str, mode: str) -> None:
+        policy = self._broker.retry_policy(partition.id.topic)
+        partition.dispatcher.open_group(group, policy, keyed=mode == "keyed")
+        self.on_opened(partition, group)
+
+    def partitions(self, key: GroupKey) -> list[Partition]:
+        """Return the partitions that deliver to a group's local members."""
+        found = self._groups.get(key)
+        return [] if found is None else list(found.partitions.values())
 
     @contextmanager
     def closed(self, topic: str) -> Iterator[None]:
@@ -314,8 +334,7 @@ class Consumers:
             elif self._groups.get(key) is group and self._leads(partition):
                 # If the topic was just deleted, the group is about to be dropped.
                 with suppress(NotFound):
-                    policy = self._broker.retry_policy(key[0])
-                    partition.dispatcher.open_group(key[1], policy, keyed=group.mode == "keyed")
+                    self._open_group(partition, key[1], group.mode)
                     group.partitions[partition.id.partition] = partition
                     self._assign(key, group)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
+from chronosdb.node.groups.controls import controls_of
 from chronosdb.node.peers.fanout_messages import GroupParts
 from chronosdb.raft import GroupInfo as GroupMetadata
 from chronosdb.wire.messages import GroupInfo, GroupMember, GroupSummary
@@ -28,6 +29,7 @@ def summaries(
             len(members.get(info.group, ())),
             lags.get(info.group, 0),
             partitions - len(led),
+            controls_of(info),
         )
         for info in groups
     ]
@@ -53,6 +55,7 @@ def group(info: GroupMetadata, partitions: int, parts: Mapping[str, GroupInfo]) 
         [row for _, row in sorted(rows.items())],
         members,
         [p for p in range(partitions) if p not in known],
+        controls_of(info),
     )
 
 

@@ -7,13 +7,14 @@ more, or an ack deadline passes. An event waits until some consumer can accept i
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
 import trio
 
+from chronosdb.node.partition.gate import Gate
 from chronosdb.node.partition.members import Member, Reclaimer
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
@@ -95,6 +96,11 @@ class _Group:
     saved: GroupState
     queue: GroupQueue
     reader: GroupReader
+    #: The topic's retry policy, and the group's settings that override it in `queue.policy`.
+    policy: RetryPolicy
+    settings: Mapping[str, int] = field(default_factory=dict)
+    #: None unless the group is paused or limited.
+    gate: Gate | None = None
     #: The members that receive this partition; at most one in an ordered group.
     members: list[Member] = field(default_factory=list)
     #: Cooperative members that lost this partition while they held leases. Deliveries wait for
@@ -113,6 +119,16 @@ class _Group:
     def keyed(self) -> bool:
         """Whether each event waits for the earlier events of its key."""
         return isinstance(self.queue, KeyedQueue)
+
+    def set_policy(self, policy: RetryPolicy) -> None:
+        """Set the topic's retry policy."""
+        self.policy, self.queue.policy = policy, policy.overridden(self.settings)
+
+    def close(self) -> None:
+        """Free what the group holds outside itself, because its leases are void."""
+        self.reader.release()
+        if self.gate is not None:
+            self.gate.detach(self.queue)
 
     def next_member(self) -> Member | None:
         """Pick the next member with free capacity, round robin. Idle members go first."""
@@ -137,6 +153,8 @@ class _Group:
             if any(levels):
                 frame = DeliverSuspects.of(frame, levels)
         member.deliver(frame, count)
+        if self.gate is not None:
+            self.gate.spend(self.queue, count)
         self.reclaimer.add(member)
 
 
@@ -194,7 +212,7 @@ class Dispatcher:
         """Stop delivering. Leases exist only in memory and are dropped."""
         self._stopping = True
         for group in self._groups.values():
-            group.reader.release()
+            group.close()
 
     def wake(self) -> None:
         """Make the dispatcher check for deliverable events."""
@@ -208,22 +226,43 @@ class Dispatcher:
         """
         group = self._groups.get(name)
         if group is None or group.keyed != keyed:
+            if group is not None:
+                group.close()
             saved = self._state.groups[name]
             queue = (KeyedQueue if keyed else GroupQueue)(policy, saved.cursor, saved.retries)
             now_ms = self._env.clock.now_ms()
             # The retries may have been saved while a clock was ahead.
             if self._committer.last_ts_ms > now_ms:
                 queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
-            self._groups[name] = _Group(name, saved, queue, self._reader(queue))
+            self._groups[name] = _Group(name, saved, queue, self._reader(queue), policy)
             self._active.pop(name, None)
             self._skip_deleted(name)
         else:
-            group.queue.policy = policy
+            group.set_policy(policy)
 
     def set_policy(self, policy: RetryPolicy) -> None:
         """Set every group's retry policy. Existing leases and retries keep their deadlines."""
         for group in self._groups.values():
-            group.queue.policy = policy
+            group.set_policy(policy)
+
+    def steer(self, name: str, settings: Mapping[str, int], gate: Gate | None) -> None:
+        """Give an open group its own retry settings, and the gate that pauses or limits it."""
+        group = self._groups.get(name)
+        if group is None or self._stopping:
+            return
+        group.settings, group.gate = settings, gate
+        group.set_policy(group.policy)
+        if gate is not None:
+            gate.attach(group.queue)
+        self.wake()
+
+    def empty_buffers(self, name: str) -> None:
+        """Ask a group's members to return the events that no handler has started."""
+        if (group := self._groups.get(name)) is not None:
+            for member in group.members:
+                held = group.queue.in_flight(member.id) if member.cooperative else 0
+                for _ in range(held.bit_length()):  # Each request returns half of the buffer.
+                    member.reclaim(self._partition)
 
     def renew_group(self, name: str) -> None:
         """Restart delivery to a consumer group whose cursor was reset.
@@ -232,8 +271,9 @@ class Dispatcher:
         """
         old = self._groups.pop(name, None)
         if old is not None:
-            old.reader.release()
-            self.open_group(name, old.queue.policy, keyed=old.keyed)
+            old.close()
+            self.open_group(name, old.policy, keyed=old.keyed)
+            self.steer(name, old.settings, old.gate)
             self.set_members(name, old.members, joined=old.joined)
 
     def is_stale(self, name: str) -> bool:
@@ -250,7 +290,8 @@ class Dispatcher:
         group = self._groups.get(name)
         if group is not None and group.joined:
             return group.queue.cursor.low
-        self._groups.pop(name, None)
+        if group is not None:
+            self._groups.pop(name).close()
         self._active.pop(name, None)
         return None
 
@@ -284,6 +325,8 @@ class Dispatcher:
         """Tell whether a group has an event that a member with credit would be sent."""
         group = self._groups.get(name)
         if group is None or group.letter_bytes >= _LETTER_BYTES_MAX or not self.may_send():
+            return False
+        if group.gate is not None and group.gate.is_shut:
             return False
         return group.queue.has_work(self._committer.end_position, self._env.clock.now_ms())
 
@@ -572,6 +615,8 @@ class Dispatcher:
             self._failed(group.name, failures, "ack timeout", _ignore)
         if self._deliver(group, now_ms):
             return True
+        if group.gate is not None:
+            group.gate.review()
         if queue.leased and (len(group.members) > 1 or group.former):
             self._reclaim(group, now_ms)
         else:
@@ -668,10 +713,10 @@ class Dispatcher:
             if member is None:
                 self._wait_for_members(group)
                 return False
-            if taken >= _TURN:
-                return True
-            expiry = GroupFilter(group.name, log_ms, now_ms)
             limit = min(step, member.capacity())
+            if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
+                return taken >= _TURN
+            expiry = GroupFilter(group.name, log_ms, now_ms)
             lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
             grants = group.queue.take(
                 member.id, limit, end, now_ms, buffered=member.cooperative, lease_ms=lease_ms
@@ -710,6 +755,18 @@ class Dispatcher:
         group.reader.release()
         return False
 
+    def _admit(self, group: _Group, limit: int) -> int:
+        """Return how many events a paused or limited group may be sent now, up to `limit`."""
+        gate = group.gate
+        assert gate is not None
+        unsent = group.queue.lag(self._committer.end_position) - group.queue.leased
+        if not (admitted := gate.admit(group.queue, max(1, min(limit, unsent)), self._turn)):
+            group.turn -= 1  # The member keeps its turn.
+            if gate.paused:
+                group.reader.release()
+        # A part for each member, so that one does not buffer the events that others could start.
+        return -(-admitted // len(group.members))
+
     def _read_keys(self, group: _Group, end: int) -> None:
         """Read the next keys of a keyed group, and come back for more in a later turn."""
         reader, first = group.reader, self._state.first_position
@@ -733,7 +790,7 @@ class Dispatcher:
         """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
         fired = self._committer.end_position
         known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
-        if group.queue.is_full or group.former:
+        if group.queue.is_full or group.former or group.gate is not None:
             self.wake()  # The acks may unpause the group.
         return [new for start, stop in known for new in group.queue.ack(start, stop, end, member)]
 

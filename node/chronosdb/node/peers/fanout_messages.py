@@ -1,7 +1,7 @@
 """Requests and responses that nodes exchange on behalf of clients.
 
-As in `chronosdb.wire.messages`, a message is a msgpack array that starts with its tag. Peer-only
-tags start at 200. Only the types in `PeerRequest` and `PeerResponse` are accepted.
+As in `chronosdb.wire.messages`, a message is a msgpack array that starts with its tag. No tag
+is used in both. Only the types in `PeerRequest` and `PeerResponse` are accepted.
 """
 
 from __future__ import annotations
@@ -363,9 +363,52 @@ class CheckRuns(m.Call[RunsChecked], frozen=True, array_like=True, tag=290):
     ids: Annotated[list[str], Meta(max_length=1024)]
 
 
+class BeginGroup(Message, frozen=True, array_like=True, tag=370):
+    """Create a group where it is missing, in the partitions that the receiving node leads."""
+
+    topic: Name
+    group: Name
+    mode: Name
+    start: GroupStart
+
+
+class GroupBegun(Message, frozen=True, array_like=True, tag=371):
+    """The partitions that durably have the group."""
+
+    partitions: list[int]
+
+
+class QuotaGranted(Message, frozen=True, array_like=True, tag=373):
+    """A node's share of a group's limits; see `chronosdb.sched.Share`."""
+
+    slots: Count
+    tokens: Count
+    renew_ms: Limit
+    spare: Count
+
+
+class AskQuota(m.Call[QuotaGranted], frozen=True, array_like=True, tag=372):
+    """Give up a share of a group's limits, and ask for a new one; see `chronosdb.sched.Demand`."""
+
+    level = 2
+
+    topic: Name
+    group: Name
+    node: Name
+    number: Count
+    leased: Count
+    wanted: Count
+    unused: Count
+
+    @property
+    def partition(self) -> int:
+        return 0
+
+
 #: The requests that are sent to a partition's leader. They declare their responses.
 _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
+    AskQuota,
     CheckRuns,
     ListLastLetters,
     *(PublishOccurrence, ForwardPublish, ForwardTransact, RelayEffects, RetryLetters),
@@ -384,6 +427,7 @@ _NodeRequest: TypeAlias = (
     | UnlockGroup
     | ResetCursors
     | EndGroup
+    | BeginGroup  # Needs feature level 2.
     | FindEvents
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
@@ -403,6 +447,7 @@ _NodeResponse: TypeAlias = (
     | GroupParts
     | GroupLocked
     | GroupEnded
+    | GroupBegun
     | EventsFound
     | NodeReading
     | StatelessResponse

@@ -65,6 +65,26 @@ class DeleteGroup:
 
 
 @dataclass(frozen=True, slots=True)
+class UpdateGroup:
+    """Set the controls in `changes` and remove those in `reset`. The group keeps its others."""
+
+    topic: str
+    group: str
+    changes: Settings
+    reset: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class PauseGroup:
+    """Pause or resume a group. Pausing it again changes only the reason, if one is given."""
+
+    topic: str
+    group: str
+    paused: bool
+    reason: str = ""
+
+
+@dataclass(frozen=True, slots=True)
 class PutAssignment:
     """Assign a topic's partitions to the members of an ordered group.
 
@@ -332,8 +352,8 @@ NodeCommand: TypeAlias = (
     RegisterNode | RegisterIncarnation | AdmitNode | EnrollNode | SetNodeState | RemoveNode
 )
 NODE_COMMANDS = (RegisterNode, RegisterIncarnation, AdmitNode, EnrollNode, SetNodeState, RemoveNode)
-GroupCommand: TypeAlias = PutGroup | DeleteGroup | PutAssignment
-GROUP_COMMANDS = (PutGroup, DeleteGroup, PutAssignment)
+GroupCommand: TypeAlias = PutGroup | DeleteGroup | PutAssignment | UpdateGroup | PauseGroup
+GROUP_COMMANDS = (PutGroup, DeleteGroup, PutAssignment, UpdateGroup, PauseGroup)
 Command: TypeAlias = (
     CreateTopic
     | DeleteTopic

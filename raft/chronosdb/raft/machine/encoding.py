@@ -29,6 +29,7 @@ from chronosdb.raft.machine.commands import (
     Move,
     Noop,
     PartitionChange,
+    PauseGroup,
     PauseSchedule,
     PlanMoves,
     PutAssignment,
@@ -47,6 +48,7 @@ from chronosdb.raft.machine.commands import (
     SetReplication,
     SwapAccount,
     SwapWebhook,
+    UpdateGroup,
     UpdateTopic,
 )
 
@@ -105,6 +107,8 @@ _OPS: dict[str, tuple[type[Command], tuple[_Kind, ...]]] = {
     "update_topic": (UpdateTopic, (str, int, dict, dict)),
     "put_group": (PutGroup, (str, str, str, dict)),
     "delete_group": (DeleteGroup, (str, str)),
+    "update_group": (UpdateGroup, (str, str, dict, _names)),
+    "pause_group": (PauseGroup, (str, str, bool, str)),
     "put_assignment": (PutAssignment, (str, str, int, _names, _numbers)),
     "register_node": (RegisterNode, (str, str, int)),
     "begin_life": (RegisterIncarnation, (str, str, int)),

@@ -32,11 +32,13 @@ LEVEL_SETTING: Final = "feature_level"
 
 #: Commands added after `BASE`.
 COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
+    commands.PauseGroup: FeatureLevel.V2,
     commands.PutOwnedSchedule: FeatureLevel.V1,
     commands.RecordRuns: FeatureLevel.V2,
     commands.ResumeOwnedSchedule: FeatureLevel.V1,
     commands.SwapAccount: FeatureLevel.V1,
     commands.SwapWebhook: FeatureLevel.V2,
+    commands.UpdateGroup: FeatureLevel.V2,
     commands.UpdateTopic: FeatureLevel.V1,
 }
 

@@ -8,15 +8,24 @@ from types import MappingProxyType
 from typing import Any
 
 from chronosdb.raft import limits
-from chronosdb.raft.machine.commands import DeleteGroup, GroupCommand, PutAssignment, PutGroup
+from chronosdb.raft.machine.commands import (
+    DeleteGroup,
+    GroupCommand,
+    PauseGroup,
+    PutAssignment,
+    PutGroup,
+    UpdateGroup,
+)
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
-from chronosdb.raft.machine.settings import GROUP_SETTINGS, frozen, settings_problem
+from chronosdb.raft.machine.settings import GROUP_CONTROLS, GROUP_SETTINGS, frozen, settings_problem
 from chronosdb.raft.machine.topics import missing_topic, too_many
 from chronosdb.raft.machine.view import GroupInfo, TopicInfo
 
 _ORDERED = "ordered"
 GROUP_MODES = (_ORDERED, "shared", "keyed", "kafka")
+#: The fields that a snapshot holds only if they are set, so that older versions can read it.
+_OPTIONAL = ("controls", "paused_ms", "pause_reason")
 
 
 class Groups:
@@ -48,7 +57,13 @@ class Groups:
         if isinstance(command, DeleteGroup):
             self._put((command.topic, command.group), None)
             return Result(Status.OK, id=topic.id)
-        return self._assign(command, group, topic, index)
+        if isinstance(command, PutAssignment):
+            return self._assign(command, group, topic, index)
+        if problem := _controls_problem(command, group):
+            return problem
+        if (new := _controlled(command, group, now_ms)) != group:
+            self._put((command.topic, command.group), new)
+        return Result(Status.OK, id=topic.id)
 
     def _put_group(self, c: PutGroup, topic: TopicInfo | None, now_ms: int) -> Result:
         problem = name_problem("group", c.group) or settings_problem(c.settings, GROUP_SETTINGS)
@@ -107,10 +122,7 @@ class Groups:
 
     def to_plain(self) -> list[Any]:
         """Serialize the groups for a snapshot (FORMAT.md)."""
-        return [
-            [g.topic, g.group, g.mode, dict(g.settings), g.created_ms, g.generation, g.owners]
-            for g in self._groups.values()
-        ]
+        return list(map(_to_plain, self._groups.values()))
 
     @classmethod
     def from_view(cls, view: Mapping[tuple[str, str], GroupInfo]) -> Groups:
@@ -125,12 +137,48 @@ class Groups:
         """Load the groups from a snapshot. Snapshot format 3 has no partition assignments."""
         groups = cls()
         for topic, name, mode, settings, created_ms, *assigned in plain:
-            generation, owners = assigned or (0, ())
+            generation, owners, *optional = assigned or (0, ())
             group = GroupInfo(
                 topic, name, mode, frozen(settings), created_ms, generation, tuple(owners)
             )
+            if optional:
+                group = replace(group, **optional[0])
+                group = replace(group, controls=frozen(group.controls))
             groups._put((topic, name), group)
         return groups
+
+
+def _to_plain(g: GroupInfo) -> list[Any]:
+    row = [g.topic, g.group, g.mode, dict(g.settings), g.created_ms, g.generation, g.owners]
+    optional = {name: value for name in _OPTIONAL if (value := getattr(g, name))}
+    if g.controls:
+        optional["controls"] = dict(g.controls)
+    return [*row, optional] if optional else row
+
+
+def _controls_problem(c: UpdateGroup | PauseGroup, group: GroupInfo) -> Result | None:
+    if group.mode == "kafka":
+        detail = (
+            f"group {quoted(c.group)} belongs to Kafka consumers, whose fetches name no group, so"
+            " a node cannot pause, limit or retry them; use the consumers' own pause()"
+        )
+        return Result(Status.CONFLICT, detail)
+    problem = None
+    if isinstance(c, UpdateGroup):
+        problem = settings_problem({**dict.fromkeys(c.reset, 1), **c.changes}, GROUP_CONTROLS)
+    elif len(c.reason) > limits.PAUSE_REASON_CHARS_MAX:
+        problem = f"the reason must have at most {limits.PAUSE_REASON_CHARS_MAX} characters"
+    return Result(Status.INVALID, problem) if problem else None
+
+
+def _controlled(c: UpdateGroup | PauseGroup, group: GroupInfo, now_ms: int) -> GroupInfo:
+    if isinstance(c, UpdateGroup):
+        kept = {name: value for name, value in group.controls.items() if name not in c.reset}
+        return replace(group, controls=frozen({**kept, **c.changes}))
+    if not c.paused:
+        return replace(group, paused_ms=0, pause_reason="")
+    paused_ms = group.paused_ms or max(now_ms, 1)
+    return replace(group, paused_ms=paused_ms, pause_reason=c.reason or group.pause_reason)
 
 
 def _owners_nbytes(group: GroupInfo | None) -> int:

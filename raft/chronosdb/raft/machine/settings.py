@@ -34,6 +34,11 @@ GROUP_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     }
 )
 
+#: What can be set on one group. Rates are in billionths of a delivery per second.
+GROUP_CONTROLS: Mapping[str, Bounds] = MappingProxyType(
+    {**GROUP_SETTINGS, "concurrency": Bounds(1), "rate": Bounds(1), "handler_rate": Bounds(1)}
+)
+
 TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     {
         **GROUP_SETTINGS,

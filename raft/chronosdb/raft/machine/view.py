@@ -89,7 +89,7 @@ class TopicInfo:
 
 @dataclass(frozen=True, slots=True)
 class GroupInfo:
-    """A consumer group of one topic; `mode` is 'ordered' or 'shared'."""
+    """A consumer group of one topic; `mode` is one of `GROUP_MODES`."""
 
     topic: str
     group: str
@@ -100,6 +100,11 @@ class GroupInfo:
     generation: int = 0
     #: The member that owns each partition, or "". Empty before the first assignment.
     owners: tuple[str, ...] = ()
+    #: Its limits and retry settings. Unlike `settings`, a repeated `PutGroup` leaves them alone.
+    controls: Settings = field(default_factory=dict)
+    #: When it was paused, or 0 if it is running.
+    paused_ms: int = 0
+    pause_reason: str = ""
 
 
 @dataclass(frozen=True, slots=True)

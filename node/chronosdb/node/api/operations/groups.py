@@ -20,6 +20,15 @@ def _publishing_to_source(_: object, topic: str, **_kwargs: object) -> tuple[Per
     return (Permission(Action.PUBLISH, Resource(Kind.TOPIC, topic.removesuffix(SUFFIX))),)
 
 
+def _consume_or_administer(
+    session: BaseSession, topic: str, group: str, *_args: object, **_kwargs: object
+) -> tuple[Permission]:
+    """Return the permission to create a group. A consumer could create it by joining."""
+    administer = Permission(Action.ADMINISTER, Resource(Kind.GROUP, topic, group))
+    allowed = session.policy.allows(session.principal, administer)
+    return (administer if allowed else Permission(Action.CONSUME, administer.resource),)
+
+
 class GroupOperations(BaseSession):
     """The `Session` methods that manage consumer groups and dead letters."""
 
@@ -35,6 +44,35 @@ class GroupOperations(BaseSession):
         """Return a group's members and its progress in each partition."""
         await self._open(topic)
         return await self._backend.groups.describe(topic, group)
+
+    @operation(Action.DESCRIBE, on_group, m.CreateGroup, _consume_or_administer, audited=True)
+    async def create_group(
+        self,
+        topic: str,
+        group: str,
+        mode: str | None = None,
+        start: str | int = "earliest",
+        handler_rate: float | None = None,
+    ) -> m.GroupControls:
+        """Create a group unless it exists. `handler_rate` is its rate unless an update sets one."""
+        return await self._backend.controls.create(topic, group, mode, start, handler_rate)
+
+    @operation(Action.ADMINISTER, on_group, m.PauseGroup)
+    async def pause_group(self, topic: str, group: str, reason: str = "") -> m.GroupControls:
+        """Stop deliveries to a group."""
+        return await self._backend.controls.pause(topic, group, reason)
+
+    @operation(Action.ADMINISTER, on_group, m.ResumeGroup)
+    async def resume_group(self, topic: str, group: str) -> m.GroupControls:
+        """Continue deliveries to a group."""
+        return await self._backend.controls.resume(topic, group)
+
+    @operation(Action.ADMINISTER, on_group, m.UpdateGroup)
+    async def update_group(
+        self, topic: str, group: str, settings: dict[str, int | float], reset: list[str]
+    ) -> m.GroupControls:
+        """Change some of a group's limits and retry settings, and remove those in `reset`."""
+        return await self._backend.controls.update(topic, group, settings, reset)
 
     @operation(Action.ADMINISTER, on_group, m.ResetGroup)
     async def reset_group(

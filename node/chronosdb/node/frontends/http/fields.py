@@ -117,6 +117,23 @@ _CONSUMING: Final = {
     "to": 'The new position: "earliest", "latest" or a time.',
     "wait": "How long to wait for the first event, at most 60 s.",
 }
+_CONTROLS: Final = {
+    "ack_timeout_ms": "The time within which to ack a delivery; null for the topic's.",
+    "backoff_max_ms": "The longest wait before a retry; null for the topic's.",
+    "backoff_ms": "The wait before the first retry; null for the topic's.",
+    "concurrency": "The most unacknowledged events of all members together; null for no limit.",
+    "controls": "The group's pause, limits and retry settings.",
+    "GroupChange.settings": "Settings by name: `rate`, `concurrency`, or a retry setting such as"
+    ' `max_attempts`. Durations may be text such as "5m".',
+    "GroupControls.paused": "Whether the group is paused.",
+    "GroupControls.rate": "The most deliveries per second to all members; null for no limit.",
+    "GroupPause.reason": "Why the group is paused.",
+    "handler_rate": "The `group_rate` of a worker's handler, which applies unless `rate` is set.",
+    "max_attempts": "The failures that make an event a dead letter; null for the topic's.",
+    "NewGroup.start": 'Where a new group starts: "earliest", "latest" or a time.',
+    "pause_reason": "Why the group is paused; may be empty.",
+    "paused_ms": "When the group was paused, in epoch ms; null if it is not.",
+}
 _SCHEDULES: Final = {
     "catch_up": 'The missed occurrences to publish: "all", "latest", "none" or a maximum age.',
     "cron": "The cron expression.",
@@ -234,5 +251,5 @@ _ERRORS: Final = {
     "type": 'Always "about:blank".',
 }
 DESCRIPTIONS: Final = (
-    _EVENTS | _SELECTIONS | _CONSUMING | _SCHEDULES | _CLUSTER | _STATISTICS | _ERRORS
+    _EVENTS | _SELECTIONS | _CONSUMING | _CONTROLS | _SCHEDULES | _CLUSTER | _STATISTICS | _ERRORS
 )

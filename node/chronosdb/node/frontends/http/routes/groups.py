@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final, Literal
 
+from msgspec import Meta
+
+from chronosdb.client.arguments import check_group_settings
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -13,6 +16,7 @@ from chronosdb.node.frontends.http.models import (
     time_ms,
 )
 from chronosdb.wire import messages as m
+from chronosdb.wire.limits import MAX_PAUSE_REASON_CHARS
 
 routes: Final = Routes("Groups")
 
@@ -27,6 +31,27 @@ class GroupReset(Input):
     force: bool = False
 
 
+class NewGroup(Input):
+    """A group's mode, by default its present one or "shared", and where it starts if it is new."""
+
+    mode: Literal["ordered", "shared", "keyed", "kafka"] | None = None
+    start: Time = "earliest"
+
+
+class GroupChange(Input):
+    """The limits and retry settings to change. Null removes one."""
+
+    settings: Annotated[
+        dict[Name, int | float | Annotated[str, Meta(max_length=128)] | None], Meta(max_length=64)
+    ]
+
+
+class GroupPause(Input):
+    """Why a group is paused."""
+
+    reason: Annotated[str, Meta(max_length=MAX_PAUSE_REASON_CHARS)] = ""
+
+
 @routes.get("/topics/{topic}/groups")
 async def list_groups(call: Call, topic: Name) -> m.GroupsReply:
     """List a topic's consumer groups with their lag."""
@@ -37,6 +62,32 @@ async def list_groups(call: Call, topic: Name) -> m.GroupsReply:
 async def get_group(call: Call, topic: Name, group: Name) -> m.GroupInfo:
     """Get a group's members and its progress in each partition."""
     return await call.retry(call.session.describe_group, topic, group)
+
+
+@routes.put(GROUP)
+async def create_group(call: Call, topic: Name, group: Name, body: NewGroup) -> m.GroupControls:
+    """Create a group before its consumers start, or confirm that it exists."""
+    start = group_position("start", body.start, call.now_ms())
+    return await call.retry(call.session.create_group, topic, group, body.mode, start)
+
+
+@routes.patch(GROUP)
+async def update_group(call: Call, topic: Name, group: Name, body: GroupChange) -> m.GroupControls:
+    """Change some of a group's limits and retry settings."""
+    settings, reset = check_group_settings(body.settings)
+    return await call.retry(call.session.update_group, topic, group, settings, reset)
+
+
+@routes.post(GROUP + "/pause")
+async def pause_group(call: Call, topic: Name, group: Name, body: GroupPause) -> m.GroupControls:
+    """Stop deliveries to a group, without using any attempts. Its pulls return no events."""
+    return await call.retry(call.session.pause_group, topic, group, body.reason)
+
+
+@routes.post(GROUP + "/resume")
+async def resume_group(call: Call, topic: Name, group: Name) -> m.GroupControls:
+    """Continue deliveries to a paused group."""
+    return await call.retry(call.session.resume_group, topic, group)
 
 
 @routes.delete(GROUP)

@@ -1,0 +1,163 @@
+"""Creates groups, and changes their stored controls: the pause, the limits and the retry settings.
+
+The controls are metadata, so any node accepts a change. `steering` applies them to deliveries.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.leaders import request_leaders
+from chronosdb.node.metadata.feature_gate import require_level
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.raft import FeatureLevel, GroupInfo, PauseGroup, UpdateGroup
+from chronosdb.wire.controls import RATES, check_controls
+from chronosdb.wire.errors import InvalidArgument, NotFound, Overloaded
+from chronosdb.wire.messages import GroupControls
+
+logger = logging.getLogger(__name__)
+
+#: The metadata holds only integers, so it stores rates multiplied by this.
+_RATE_SCALE: Final = 10**9
+#: Time allowed for creating a group in all partitions, including failovers.
+_CREATE_TIMEOUT_S: Final = 8.0
+
+
+def controls_of(info: GroupInfo) -> GroupControls:
+    """Return the controls that are in force for a group."""
+    stored = info.controls
+    rates = {name: stored[name] / _RATE_SCALE for name in RATES if name in stored}
+    return GroupControls(
+        paused=bool(info.paused_ms),
+        paused_ms=info.paused_ms or None,
+        pause_reason=info.pause_reason,
+        rate=rates.get("rate", rates.get("handler_rate")),
+        concurrency=stored.get("concurrency"),
+        max_attempts=stored.get("max_attempts"),
+        ack_timeout_ms=stored.get("ack_timeout_ms"),
+        backoff_ms=stored.get("backoff_ms"),
+        backoff_max_ms=stored.get("backoff_max_ms"),
+        handler_rate=rates.get("handler_rate"),
+    )
+
+
+class ControlAdmin:
+    """Idempotent changes of groups. Each returns once all reachable nodes have the change.
+
+    Every method raises NotFound for an unknown topic, and Conflict below feature level 2.
+    """
+
+    def __init__(
+        self, broker: Broker, metadata: Metadata, consumers: Consumers, fanout: Fanout
+    ) -> None:
+        self._broker = broker
+        self._metadata = metadata
+        self._consumers = consumers
+        self._fanout = fanout
+        fanout.serve(f.BeginGroup, self._serve_begin)
+
+    async def create(
+        self,
+        topic: str,
+        group: str,
+        mode: str | None = None,
+        start: str | int = "earliest",
+        handler_rate: float | None = None,
+    ) -> GroupControls:
+        """Give a group a cursor in every partition that lacks one, so that retention waits for it.
+
+        Raises:
+            Conflict: the group has another mode.
+            Overloaded: a partition has no leader, or the group is being reset or deleted.
+        """
+        settings = {} if handler_rate is None else {"handler_rate": handler_rate}
+        check_controls(settings)
+        await self._catch_up(topic, "creating a group")
+        with suppress(NotFound):
+            mode = mode or self._broker.group(topic, group).mode
+        request = f.BeginGroup(topic, group, mode or "shared", start)
+        await self._broker.run_shielded(partial(self._begin, request))
+        if settings:
+            return await self.update(topic, group, settings, ())
+        return controls_of(await self._broker.lookup(partial(self._broker.group, topic, group)))
+
+    async def pause(self, topic: str, group: str, reason: str = "") -> GroupControls:
+        """Stop deliveries to a group. Raises Conflict for a Kafka group."""
+        await self._catch_up(topic, "pausing a group")
+        return await self._change(PauseGroup(topic, group, True, reason), f"paused: {reason!r}")
+
+    async def resume(self, topic: str, group: str) -> GroupControls:
+        """Continue deliveries to a group. Raises Conflict for a Kafka group."""
+        await self._catch_up(topic, "resuming a group")
+        return await self._change(PauseGroup(topic, group, paused=False), "resumed")
+
+    async def update(
+        self, topic: str, group: str, settings: Mapping[str, float], reset: Sequence[str]
+    ) -> GroupControls:
+        """Set some limits and retry settings, and remove those in `reset`.
+
+        Raises:
+            InvalidArgument: a setting is unknown, out of bounds, or contradicts another.
+            Conflict: it is a Kafka group.
+        """
+        check_controls(settings, reset)
+        await self._catch_up(topic, "updating a group")
+        changes = {k: round(v * _RATE_SCALE if k in RATES else v) for k, v in settings.items()}
+        if "backoff_ms" in changes:
+            stored = self._broker.group(topic, group).controls
+            own = {**{k: v for k, v in stored.items() if k not in reset}, **changes}
+            cap_ms = self._broker.retry_policy(topic).overridden(own).backoff_max_ms
+            if changes["backoff_ms"] > cap_ms:
+                raise InvalidArgument(
+                    f"backoff_ms is {changes['backoff_ms']}, more than backoff_max_ms, {cap_ms}:"
+                    " raise that too"
+                )
+        command = UpdateGroup(topic, group, changes, tuple(sorted(set(reset))))
+        return await self._change(command, f"updated: set {dict(settings)}, reset {command.reset}")
+
+    async def _catch_up(self, topic: str, action: str) -> None:
+        """Read the latest metadata, and check that the topic exists and the level suffices."""
+        view = self._metadata.view if self._fanout.standalone else await self._metadata.read()
+        require_level(view, FeatureLevel.V2, action)
+        self._broker.topic(topic)
+
+    async def _change(self, command: PauseGroup | UpdateGroup, what: str) -> GroupControls:
+        before = self._broker.group(command.topic, command.group)
+        await self._broker.run_shielded(partial(self._metadata.change, command))
+        await self._metadata.propagate()
+        after = self._broker.group(command.topic, command.group)
+        if controls_of(after) != controls_of(before):
+            logger.info("group %s of topic %s was %s", command.group, command.topic, what)
+        return controls_of(after)
+
+    async def _begin(self, request: f.BeginGroup) -> None:
+        count = self._broker.topic(request.topic).partitions
+        replies = await request_leaders(
+            self._fanout,
+            partial(self._broker.topic, request.topic),
+            lambda _left: request,
+            f.GroupBegun,
+            lambda reply: reply.partitions,
+            partitions=range(count),
+            timeout_s=_CREATE_TIMEOUT_S,
+        )
+        if len({index for reply in replies for index in reply.partitions}) < count:
+            raise Overloaded(f"group {request.group!r} is not in every partition yet; try again")
+        if not self._fanout.standalone:  # Another node may have added the group to the metadata.
+            await self._metadata.read()
+            await self._metadata.propagate()
+
+    async def _serve_begin(self, _peer: str, message: f.BeginGroup) -> f.GroupBegun:
+        topic, group = message.topic, message.group
+        if not self._fanout.standalone:
+            # The cursor of a group that was just deleted would block retention unseen.
+            await self._metadata.read()
+        return f.GroupBegun(await self._consumers.create(topic, group, message.mode, message.start))

@@ -1,0 +1,183 @@
+"""Applies the groups' stored controls to the deliveries of this node.
+
+A paused or limited group has one `Gate` on each node. The leader of the topic's partition 0 keeps
+the group's `Quota`, and each gate that has work asks it for a share. Without that leader, a limited
+group gets nothing. A quota is not stored: a new leader waits until the former shares have expired.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import count
+from typing import Final
+
+import trio
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import QUOTA
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.controls import controls_of
+from chronosdb.node.groups.reports import GroupKey
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.gate import Gate
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.raft import NO_LEADER, GroupInfo
+from chronosdb.sched import Demand, Limits, Quota, Share
+from chronosdb.sched.quota import SHARE_MS
+from chronosdb.wire.errors import ChronosError, Overloaded
+
+#: A new leader grants nothing for this long: former shares expire, and nodes report their leases.
+_TAKEOVER_MS: Final = SHARE_MS + 500
+#: The least time between a gate's requests, so that each serves a batch under load.
+_SPACING_S: Final = 0.002
+
+
+@dataclass(slots=True)
+class _Keeper:
+    """The quotas of a topic whose partition 0 this node leads."""
+
+    since_ms: float
+    quotas: dict[str, Quota] = field(default_factory=dict)
+
+
+class Steering:
+    """The gates and quotas of one node. A group without controls has neither."""
+
+    def __init__(
+        self,
+        me: str,
+        broker: Broker,
+        metadata: Metadata,
+        consumers: Consumers,
+        *,
+        agenda: Agenda,
+        clock: Clock,
+    ) -> None:
+        self._me = me
+        self._broker = broker
+        self._metadata = metadata
+        self._consumers = consumers
+        self._agenda = agenda
+        #: The groups that have controls, as last applied, and the metadata that they came from.
+        self._controlled: dict[GroupKey, GroupInfo] = {}
+        self._seen: object = None
+        self._gates: dict[GroupKey, Gate] = {}
+        self._keepers: dict[Partition, _Keeper] = {}
+        #: Numbers this node's requests, also across restarts.
+        self._numbers = count(max(0, clock.now_ms()) * 1000)
+        self._nursery: trio.Nursery | None = None
+        consumers.on_opened = self._opened
+        broker.router.serve(f.AskQuota, self._serve, QUOTA)
+
+    def led(self, partition: Partition) -> None:
+        """Start keeping a topic's quotas, if this is its first partition."""
+        if partition.id.partition == 0:
+            self._keepers[partition] = _Keeper(_now_ms())
+
+    def deposed(self, partition: Partition) -> None:
+        """Stop keeping the quotas that belong to a partition."""
+        self._keepers.pop(partition, None)
+
+    async def run(self) -> None:
+        """Apply changes of controls, and host the tasks that renew shares, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            self._nursery = nursery
+            try:
+                while True:
+                    changed = self._metadata.changed
+                    self._refresh()
+                    await changed.wait()
+            finally:
+                self._nursery = None
+
+    def _refresh(self) -> None:
+        groups = self._metadata.view.groups
+        if groups is self._seen:
+            return
+        before, self._seen = self._controlled, groups
+        self._controlled = {key: g for key, g in groups.items() if g.controls or g.paused_ms}
+        for key in {**before, **self._controlled}:
+            if before.get(key) is not self._controlled.get(key):
+                self._apply(key)
+        for partition, keeper in self._keepers.items():
+            for name in [n for n in keeper.quotas if (partition.id.topic, n) not in self._gates]:
+                del keeper.quotas[name]
+
+    def _apply(self, key: GroupKey) -> None:
+        info, gate = self._controlled.get(key), self._gates.get(key)
+        limits, paused = _limits(info), info is not None and bool(info.paused_ms)
+        is_changed = (limits, paused) != ((gate.limits, gate.paused) if gate else (Limits(), False))
+        if is_changed:
+            gate = gate or self._gates.setdefault(
+                key, Gate(self._agenda, partial(self._renew, key))
+            )
+            gate.configure(limits, paused=paused)
+            if limits == Limits() and not paused:
+                del self._gates[key]
+        for partition in self._consumers.partitions(key):
+            self._steer(partition, key)
+            if is_changed and key in self._gates:  # Buffered events would escape the controls.
+                partition.dispatcher.empty_buffers(key[1])
+
+    def _opened(self, partition: Partition, group: str) -> None:
+        self._refresh()  # `run` may not have seen the latest metadata yet.
+        self._steer(partition, (partition.id.topic, group))
+
+    def _steer(self, partition: Partition, key: GroupKey) -> None:
+        info = self._controlled.get(key)
+        partition.dispatcher.steer(key[1], info.controls if info else {}, self._gates.get(key))
+
+    def _renew(self, key: GroupKey, gate: Gate) -> None:
+        gate.changed.set()
+        if not gate.is_renewing and self._nursery is not None:
+            gate.is_renewing = True
+            self._nursery.start_soon(self._keep_share, key, gate)
+
+    async def _keep_share(self, key: GroupKey, gate: Gate) -> None:
+        """Renew a gate's share until it has reported that it needs none."""
+        while self._gates.get(key) is gate:
+            limits, asked_s, demand = gate.limits, trio.current_time(), gate.surrender()
+            request = f.AskQuota(*key, self._me, next(self._numbers), *demand)
+            try:
+                reply = await self._broker.router.call(request)
+                share = Share(reply.slots, reply.tokens, reply.renew_ms, reply.spare)
+            except ChronosError:
+                share = Share()
+            if gate.limits == limits:
+                gate.accept(demand, share, asked_s + SHARE_MS / 1000)
+            if not (demand.leased or demand.wanted or gate.has_demand):
+                break
+            await trio.sleep(_SPACING_S)
+            with trio.move_on_after(share.renew_ms / 1000 - _SPACING_S):
+                await gate.changed.wait()
+        gate.is_renewing = False
+
+    async def _serve(self, partition: Partition, request: f.AskQuota) -> f.QuotaGranted:
+        self._refresh()
+        gate, keeper = self._gates.get((request.topic, request.group)), self._keepers.get(partition)
+        if gate is None or keeper is None or gate.limits == Limits():
+            raise Overloaded(f"this node has no limits of group {request.group!r}; try again")
+        now_ms = _now_ms()
+        leaders = {self._me, *self._broker.topic(request.topic).leaders} - {NO_LEADER}
+        if request.group not in keeper.quotas:
+            opens_ms = now_ms if len(leaders) == 1 else keeper.since_ms + _TAKEOVER_MS
+            keeper.quotas[request.group] = Quota(now_ms, opens_ms)
+        demand = Demand(request.leased, request.wanted, request.unused)
+        quota = keeper.quotas[request.group]
+        quota.leaders = len(leaders)
+        return f.QuotaGranted(*quota.ask(request.node, request.number, demand, gate.limits, now_ms))
+
+
+def _limits(info: GroupInfo | None) -> Limits:
+    if info is None:
+        return Limits()
+    controls = controls_of(info)
+    return Limits(controls.rate, controls.concurrency)
+
+
+def _now_ms() -> float:
+    return trio.current_time() * 1000

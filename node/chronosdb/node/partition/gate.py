@@ -1,0 +1,131 @@
+"""The gate through which a paused or limited group's deliveries pass, in all partitions of a node."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+
+import trio
+
+from chronosdb.node.runtime.agenda import Agenda, Work
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.sched import Demand, GroupQueue, Limits, Share
+from chronosdb.sched.quota import UNLIMITED
+
+
+class Gate:
+    """Spends this node's share of a group's limits. Partitions that wait for it take turns.
+
+    `on_demand` is called when the share should be renewed early.
+    """
+
+    def __init__(self, agenda: Agenda, on_demand: Callable[[Gate], None]) -> None:
+        self._agenda = agenda
+        self._on_demand = on_demand
+        self.paused = False
+        self.limits = Limits()
+        #: For the task that renews the share: whether it runs, and what ends its wait.
+        self.is_renewing = False
+        self.changed = Signal()
+        self._slots = self._spare = self._tokens = 0
+        self._until_s = -math.inf
+        #: Whether the share is less than was asked for, so that asking early is of no use.
+        self._is_short = False
+        #: The queues that may have leases, as an ordered set, and their number at the last review.
+        self._holders: dict[GroupQueue, None] = {}
+        self._reviewed = 0
+        #: In order of arrival: how many events each queue could deliver, and its dispatcher's turn.
+        self._waiting: dict[GroupQueue, tuple[int, Work]] = {}
+        self._admitted: GroupQueue | None = None
+
+    @property
+    def is_shut(self) -> bool:
+        """Whether a delivery would certainly have to wait."""
+        return self.paused or (self._is_short and bool(self._waiting) and not self._room())
+
+    @property
+    def has_demand(self) -> bool:
+        """Whether this node waits for a share, or has leases that count against the limit."""
+        return bool(self._waiting or self._leased())
+
+    def configure(self, limits: Limits, *, paused: bool) -> None:
+        """Apply changed controls. The caller then gives the dispatchers a turn."""
+        self.limits, self.paused = limits, paused
+        self._until_s, self._is_short = -math.inf, False
+        self._waiting.clear()
+        self.changed.set()
+
+    def attach(self, queue: GroupQueue) -> None:
+        """Count the leases that a queue already has."""
+        self._holders[queue] = None
+        if self._leased() and not self.is_renewing:
+            self._on_demand(self)
+
+    def detach(self, queue: GroupQueue) -> None:
+        """Forget a queue whose leases are void."""
+        self._holders.pop(queue, None)
+        self._waiting.pop(queue, None)
+        self.review()
+
+    def admit(self, queue: GroupQueue, wanted: int, turn: Work) -> int:
+        """Return how many of `wanted` events a queue may deliver now. If none, `turn` follows."""
+        if self.paused:
+            return 0
+        room = self._room()
+        if room and (self._admitted is queue or not self._waiting):
+            self._admitted = None
+            return min(wanted, math.ceil(room / (len(self._waiting) + 1)))
+        self._waiting[queue] = wanted, turn
+        if not room and not self._is_short:
+            self._on_demand(self)
+        return 0
+
+    def spend(self, queue: GroupQueue, count: int) -> None:
+        """Record that a queue has delivered `count` events."""
+        self._holders[queue] = None
+        self._tokens -= count
+
+    def review(self) -> None:
+        """Pass free slots on to a waiting queue, or else to other nodes. Call after each turn."""
+        before, self._reviewed = self._reviewed, self._leased()
+        if self._waiting and self._room():
+            self._agenda.soon(self._admit_next)
+        elif self._reviewed < before and not 0 < self._slots <= self._spare:
+            self._on_demand(self)
+
+    def surrender(self) -> Demand:
+        """Give up the share, and return the demand for the next one."""
+        wanted = sum(count for count, _ in self._waiting.values())
+        unused = self._tokens if self._tokens < UNLIMITED // 2 else 0
+        self._tokens, self._until_s = 0, -math.inf
+        self.changed.raised = False
+        return Demand(self._leased(), wanted, unused)
+
+    def accept(self, demand: Demand, share: Share, until_s: float) -> None:
+        """Use the share that was granted for `demand`, until a time of trio's clock."""
+        self._slots, self._tokens, self._until_s = share.slots, share.tokens, until_s
+        self._spare = share.spare
+        self._is_short = demand.wanted > 0 and (
+            min(share.tokens, share.slots - demand.leased) < demand.wanted
+        )
+        self.review()
+
+    def _room(self) -> int:
+        if self.paused or trio.current_time() >= self._until_s:
+            return 0
+        return max(0, min(self._tokens, self._slots - self._leased()))
+
+    def _leased(self) -> int:
+        if self.limits.concurrency is None:
+            return 0
+        counts = [(queue, queue.leased) for queue in self._holders]
+        self._holders = {queue: None for queue, count in counts if count}
+        return sum(count for _, count in counts)
+
+    def _admit_next(self) -> None:
+        if self._waiting and self._room():
+            self._admitted = next(iter(self._waiting))
+            _, turn = self._waiting.pop(self._admitted)
+            turn()
+            self._admitted = None
+            self.review()
