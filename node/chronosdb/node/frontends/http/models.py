@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from codecs import getincrementaldecoder
+from collections.abc import Sequence
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
@@ -189,13 +190,15 @@ def due_ms(at: Time | None, after: Duration | None, now_ms: int) -> int | None:
     return None if is_now(at) else time_ms("at", at, now_ms)
 
 
-def has_text(batch: EventBatch, i: int, text: str) -> bool:
-    """Return whether event `i` matches a `Contains` filter. Every event contains ""."""
+def rows_with(batch: EventBatch, text: str) -> Sequence[int]:
+    """Return the rows of a batch that match a `Contains` filter. Every event contains ""."""
     if not text:
-        return True
+        return range(batch.count)
     wanted = text.encode().lower()
-    parts = batch.message_id(i), batch.key(i) or b"", batch.meta(i), batch.payload(i)
-    return any(wanted in part.lower() for part in parts)
+    if wanted not in bytes(batch.blob).lower():
+        return ()
+    parts = batch.message_id, batch.key, batch.meta, batch.payload
+    return [i for i in range(batch.count) if any(wanted in (of(i) or b"").lower() for of in parts)]
 
 
 def content_fields(

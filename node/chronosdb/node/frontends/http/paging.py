@@ -25,6 +25,7 @@ T = TypeVar("T")
 
 _PAGE_BYTES: Final = 4 * 1024 * 1024
 _ROWS_PER_TURN: Final = 64
+_SEARCH_ROWS: Final = 2048
 
 
 @dataclass(slots=True)
@@ -51,6 +52,12 @@ def share(limit: int, partitions: Sequence[int]) -> tuple[int, int]:
     """Return how many rows and bytes to read from one partition at a time."""
     # A read may exceed its bytes by one event, and must still fit into a peer frame.
     return min(limit, limit // len(partitions) + 8), _PAGE_BYTES // max(2, len(partitions))
+
+
+def search_share(partitions: Sequence[int]) -> tuple[int, int]:
+    """Return the `share` of a search, which discards most of what it reads."""
+    rows, nbytes = share(_SEARCH_ROWS * 16, partitions)
+    return min(rows, _SEARCH_ROWS), nbytes
 
 
 class Listing(Generic[Place]):

@@ -28,7 +28,7 @@ from chronosdb.node.frontends.http.models import (
     Output,
     Time,
     event_fields,
-    has_text,
+    rows_with,
     time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
@@ -177,8 +177,10 @@ async def _list(
         else:
             page = await _read(call, topic, partition, position, rows)
         chunk = Chunk[int, T](deque(), page.next)
-        for letter in wanted.of(page):
-            if not has_text(letter.batch, letter.row, query.contains):
+        letters = wanted.of(page)
+        with_text = set(rows_with(letters[0].batch, query.contains) if letters else ())
+        for letter in letters:
+            if letter.row not in with_text:
                 continue
             size, converter = convert(letter, partition)
             if not query.newest_first:

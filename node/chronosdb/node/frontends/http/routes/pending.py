@@ -15,7 +15,6 @@ from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
-    MAX_PAGE_EVENTS,
     Affected,
     Contains,
     Cursor,
@@ -30,9 +29,9 @@ from chronosdb.node.frontends.http.models import (
     TimeRange,
     column_fields,
     event_fields,
-    has_text,
+    rows_with,
 )
-from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
+from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire.errors import InvalidArgument
@@ -89,7 +88,7 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
     """List the pending events due in [start, end), in order of due time."""
     partitions = await call.partitions(Action.READ, topic)
     where = _where(call, query)
-    rows, nbytes = share(MAX_PAGE_EVENTS if query.contains else query.limit, partitions)
+    rows, nbytes = search_share(partitions) if query.contains else share(query.limit, partitions)
 
     async def read(partition: int, after: Place | None) -> Chunk[Place, Event]:
         page = await call.session.list_pending(
@@ -104,9 +103,10 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
             fields = event_fields(batch, i, query.max_payload) | column_fields(page, i)
             return Event(**fields, state="pending", partition=partition)
 
-        for i, place in enumerate(zip(batch.due, page.offsets.cast("q"), strict=True)):
-            if has_text(batch, i, query.contains):
-                chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
+        offsets = page.offsets.cast("q")
+        for i in rows_with(batch, query.contains):
+            place = batch.due[i], offsets[i]
+            chunk.rows.append(Row(place[0], place, len(batch.body(i)), partial(event, i)))
         return chunk
 
     return EventPage(*await _LISTING.page(call, partitions, read, query.cursor, query.limit))

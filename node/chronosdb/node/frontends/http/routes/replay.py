@@ -16,7 +16,6 @@ from chronosdb.node.api.operations.stateless import ReplayPage
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
-    MAX_PAGE_EVENTS,
     Contains,
     Cursor,
     Event,
@@ -26,10 +25,10 @@ from chronosdb.node.frontends.http.models import (
     Output,
     TimeRange,
     event_fields,
-    has_text,
+    rows_with,
     time_ms,
 )
-from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, share
+from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
@@ -83,7 +82,9 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         partitions = [query.partition]
     start, end = (_bound(query, name, call.now_ms()) for name in ("start", "end"))
     key = query.raw_key()
-    rows, nbytes = share(MAX_PAGE_EVENTS if key or query.contains else query.limit, partitions)
+    rows, nbytes = (
+        search_share(partitions) if key or query.contains else share(query.limit, partitions)
+    )
     credit = nbytes if query.newest_first else min(nbytes, rows * _TYPICAL_EVENT_BYTES)
 
     async def read(index: int, place: m.ReplayPlace | None) -> Chunk[m.ReplayPlace, ReplayedEvent]:
@@ -96,15 +97,17 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
         found: deque[Row[m.ReplayPlace, ReplayedEvent]] = deque()
         for frame in page.frames:
             events, batch = ReplayChunk(frame, query.by, index), EventBatch(frame.batch)
-            for i in range(batch.count):
-                place = events.place_after(i, page.start)
-                if key in {None, batch.key(i)} and has_text(batch, i, query.contains):
+            for i in rows_with(batch, query.contains):
+                if key is None or key == batch.key(i):
+                    place = events.place_after(i, page.start)
                     order = 0 if query.by == "offset" else events.times[i]
                     convert = partial(_event, events, batch, i, query.max_payload)
                     row = Row(order, place, len(batch.body(i)), convert)
                     if query.newest_first:
                         row.order, row.after = -order, replace(place, until=place.at - 1, at=0)
                     found.append(row)
+            if batch.count:
+                place = events.place_after(batch.count - 1, page.start)
             await trio.lowlevel.checkpoint()
         if query.newest_first:
             found.reverse()
