@@ -24,7 +24,6 @@ EXAMPLES: Final = ROOT / "docs/examples"
 LAST_WORDS: Final = {
     "asyncio_service.py": "19 payments captured",
     "sql_inbox.py": "balance 60",
-    "sql_outbox.py": "surveys for tea cake",
     "threads.py": "40 calls succeeded",
     "trio_worker.py": "barber: Tomorrow at noon.",
 }

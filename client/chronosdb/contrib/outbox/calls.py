@@ -1,0 +1,76 @@
+"""The functions that an application calls inside its SQL transaction."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from chronosdb.client import InvalidArgument, prepare_event
+from chronosdb.contrib.outbox.sql import adapt
+from chronosdb.contrib.outbox.table import Table, Verb
+
+
+def create_table(connection: object) -> None:
+    """Create the table `chronos_outbox` unless it exists, as a migration would. Does not commit."""
+    Table(adapt(connection)).create()
+
+
+def publish(
+    connection: object,
+    topic: str,
+    payload: bytes | str | None = None,
+    *,
+    replace: bool = False,
+    **options: Any,
+) -> str:
+    """Publish an event if the connection's transaction commits, and return its message id.
+
+    Args:
+        connection: A SQLAlchemy session or connection, or a connection of psycopg, Django or
+            sqlite3. The database is PostgreSQL or SQLite.
+        topic: The topic. If it does not exist when the row is relayed, the row is parked.
+        payload: The event's body.
+        replace: As for `Client.publish`.
+        **options: `json`, `message_id`, `key`, `meta`, `at`, `after`, `expires_at` and
+            `expires_after`, as for `Client.publish`. A delay counts from this call.
+
+    Raises:
+        TypeError, InvalidArgument: an argument is invalid. The transaction is unharmed.
+    """
+    if replace and options.get("message_id") is None:
+        raise InvalidArgument("replace=True needs the message_id of the event to replace")
+    return _insert(connection, "replace" if replace else "publish", topic, payload, **options)
+
+
+def cancel(connection: object, topic: str, message_id: object, *, key: object = None) -> None:
+    """Cancel a pending event if the transaction commits. It may have fired by then."""
+    _change(connection, "cancel", topic, message_id, key=key)
+
+
+def reschedule(
+    connection: object,
+    topic: str,
+    message_id: object,
+    *,
+    at: object = None,
+    after: object = None,
+    key: object = None,
+) -> None:
+    """Move a pending event if the transaction commits; see `Client.reschedule`."""
+    _change(connection, "reschedule", topic, message_id, key=key, at=at, after=after)
+
+
+def _change(connection: object, verb: Verb, topic: str, message_id: object, **options: Any) -> None:
+    if message_id is None:
+        raise InvalidArgument(f"{verb} needs the message_id of the event")
+    _insert(connection, verb, topic, b"", message_id=message_id, **options)
+
+
+def _insert(
+    connection: object, verb: Verb, topic: str, payload: bytes | str | None, **options: Any
+) -> str:
+    table, event = Table(adapt(connection)), prepare_event(topic, payload, **options)
+    assert event.message_id is not None
+    if "\0" in event.message_id:
+        raise InvalidArgument("a message_id in the outbox cannot contain NUL, which SQL text lacks")
+    table.insert(verb, topic, event)
+    return event.message_id

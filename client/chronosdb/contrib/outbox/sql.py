@@ -1,0 +1,82 @@
+"""One way to run a statement on the connections of SQLAlchemy, psycopg, Django and sqlite3.
+
+Connections are recognized by their attributes, so that none of these libraries is imported.
+"""
+
+from __future__ import annotations
+
+import inspect
+import sqlite3
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+Rows: TypeAlias = Sequence[Sequence[Any]]
+
+#: The placeholder of parameter number {0}, by DB-API `paramstyle`.
+_PLACEHOLDERS: Final = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric_dollar": "${0}"}
+
+
+@dataclass(frozen=True, slots=True)
+class Sql:
+    """A connection to PostgreSQL or SQLite."""
+
+    #: "postgresql" or "sqlite".
+    dialect: str
+    _paramstyle: str
+    _execute: Callable[[str, tuple[object, ...]], Rows]
+
+    def __call__(self, statement: str, *values: object) -> Rows:
+        """Run a statement with a `?` for each value, and return its rows."""
+        first, *rest = statement.split("?")
+        mark = _PLACEHOLDERS[self._paramstyle]
+        text = first + "".join(mark.format(n) + part for n, part in enumerate(rest, 1))
+        return self._execute(text, values)
+
+
+def adapt(connection: Any) -> Sql:
+    """Wrap an application's connection.
+
+    Raises:
+        TypeError: it is asynchronous, of an unknown kind, or for another database.
+    """
+    sql = _recognize(connection)
+    if sql.dialect not in {"postgresql", "sqlite"}:
+        raise TypeError(f"the outbox supports PostgreSQL and SQLite, not {sql.dialect}")
+    return sql
+
+
+def _recognize(connection: Any) -> Sql:
+    if inspect.iscoroutinefunction(getattr(connection, "commit", None)):
+        raise TypeError(
+            "the outbox needs a blocking connection; with SQLAlchemy's asyncio extension, use"
+            " `await session.run_sync(outbox.publish, topic, ...)`"
+        )
+    if isinstance(connection, sqlite3.Connection):
+        return Sql("sqlite", "qmark", partial(_with_cursor, connection))
+    if hasattr(connection, "vendor"):  # Django
+        return Sql(connection.vendor, "format", partial(_with_cursor, connection))
+    if hasattr(getattr(connection, "info", None), "backend_pid"):  # psycopg 2 and 3
+        return Sql("postgresql", "format", partial(_with_cursor, connection))
+    if hasattr(connection, "get_bind"):  # A SQLAlchemy session
+        connection = connection.connection()
+    if hasattr(connection, "exec_driver_sql"):
+        dialect = connection.dialect
+        return Sql(dialect.name, dialect.paramstyle, partial(_with_sqlalchemy, connection))
+    raise TypeError(
+        "the outbox needs the connection that holds your transaction: a SQLAlchemy Session or"
+        f" Connection, or a connection of psycopg, Django or sqlite3, not {type(connection).__name__}"
+    )
+
+
+def _with_cursor(connection: Any, statement: str, values: tuple[object, ...]) -> Rows:
+    with closing(connection.cursor()) as cursor:
+        cursor.execute(statement, values)
+        return cursor.fetchall() if cursor.description else []
+
+
+def _with_sqlalchemy(connection: Any, statement: str, values: tuple[object, ...]) -> Rows:
+    result = connection.exec_driver_sql(statement, values)
+    return result.all() if result.returns_rows else []

@@ -1,0 +1,87 @@
+"""A node and a PostgreSQL server, each shared by the tests of a module."""
+
+from __future__ import annotations
+
+import os
+import pwd
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from itertools import count
+from pathlib import Path
+
+import pytest
+
+from bench.peers.postgres import Postgres
+from tests.process.harness import free_port
+
+_numbers = count()
+
+
+@contextmanager
+def running_node(directory: Path, *options: str) -> Iterator[str]:
+    """Run a node on loopback, and yield its address."""
+    script = Path(sys.executable).with_name("chronos-node")
+    command = [script, "--data-dir", directory, "--listen", "127.0.0.1:0", "--http", "off"]
+    with subprocess.Popen(
+        [*command, *options], stdout=subprocess.PIPE, stderr=subprocess.DEVNULL, text=True
+    ) as node:
+        try:
+            yield node.stdout.readline().split("ready on ")[1].strip()
+        finally:
+            node.kill()
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
+    with running_node(tmp_path_factory.mktemp("node")) as address:
+        yield address
+
+
+@pytest.fixture
+def name() -> str:
+    """A name that no other test uses."""
+    return f"name{next(_numbers)}"
+
+
+@pytest.fixture(scope="module")
+def postgresql_server() -> Iterator[str]:
+    if (reason := Postgres.missing()) and "CHRONOSDB_TEST_POSTGRESQL" not in os.environ:
+        pytest.skip(reason)
+    peer = Postgres(free_port())
+    account = pwd.getpwnam(owner) if (owner := peer.owner()) else None
+    user = {"user": account.pw_uid, "group": account.pw_gid} if account else {}
+    # Not under pytest's directory, which the server's user cannot enter.
+    with tempfile.TemporaryDirectory() as parent:
+        (home := Path(parent, "postgresql")).mkdir()
+        peer.prepare(home)
+        command = [*peer.command(home, durable=True), "-c", "fsync=off"]
+        with subprocess.Popen(command, cwd=home, stderr=subprocess.DEVNULL, **user) as process:
+            try:
+                _wait_until_ready(peer, process)
+                yield f"postgresql://postgres@127.0.0.1:{peer.port}"
+            finally:
+                process.send_signal(signal.SIGQUIT)
+
+
+def _wait_until_ready(peer: Postgres, process: subprocess.Popen) -> None:
+    while process.poll() is None:
+        with suppress(Exception):
+            peer.ping()
+            return
+        time.sleep(0.05)
+    pytest.fail("PostgreSQL did not start")
+
+
+@pytest.fixture
+def postgresql(postgresql_server: str, name: str) -> str:
+    """The DSN of an empty database."""
+    import psycopg  # noqa: PLC0415 - slow, and most tests do not need it
+
+    with psycopg.connect(f"{postgresql_server}/postgres", autocommit=True) as connection:
+        connection.execute(f"CREATE DATABASE {name}")
+    return f"{postgresql_server}/{name}"
