@@ -39,10 +39,19 @@ CLUSTER = m.ClusterState("c1", "n1", "n2", [NODE], 6, 0, 1, 2)
 PLACE = m.ReplayPlace(9, 3, 0)
 _COMMITTED = m.CommittedRange(0, 4096, 2)
 
+_FAILURE = m.FailedAttempt(1, 5, "bad", "", "", "", True, m.WorkerInfo("me", "m", "web-1", 7))
+_OUTCOME = m.GroupOutcome("billing", "retrying", 2, 9, failures=[_FAILURE])
 _LOG = m.LogName("orders", 1, 0)
 _POINT = m.LogPoint(0, 0, 0, 0, 0)
 FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.Hello(2, "me", "secret"),
+    m.GetStory(1, "orders", 0, b"pay-42", 4),
+    m.ListGroupEvents(1, "orders", 0, "billing", "running", 5, 100),
+    m.RetryNow(1, "orders", 0, "billing", [b"pay-42"], 0),
+    m.Withdraw(1, "orders", 0, b"pay-42", 4),
+    m.WithdrawWhere(1, "orders", 0, 0, 2**62, b"u7", (True, 5, 6), 100, False),
+    m.Buffered(2, 1, _RUNS),
+    m.Nack(1, 2, 0, 5, 1, None, "bad", False, False, m.ErrorTrace("KeyError", "a.py:1", "...")),
     m.Ping(1),
     m.Pong(1, 5),
     m.Closing("bye"),
@@ -140,6 +149,11 @@ FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.Recalled(1, 30),
     m.Claimed(1, _RUNS),
     m.Reclaim(2, 0),
+    m.Inquire(2, 0, 1, True),
+    m.StoryReply(1, m.GetReply(0, "fired", 5, 6, _BATCH), 3, 7, False, [_OUTCOME]),
+    m.GroupEventsPage(1, _I64S, _I64S, _I64S, _BATCH, [_OUTCOME], 9),
+    m.RetriedNow(1, 5, None),
+    m.WithdrawnWhere(1, 5, (False, 5, 6)),
     m.DeliverSuspects(2, 0, 5, 30_000, _I64S, _I64S, _I64S, _U16S, _BATCH, 5, b"\x01\x02"),
     m.TopicsReply(1, [TOPIC, TOPIC]),
     m.Committed(1, 5, False),

@@ -182,6 +182,7 @@ class Cluster:
             now_ms=lambda: first.now_ms,
             random_bytes=first.random.randbytes,
             unit=first.random.random,
+            process=lambda: (f"{name}-host", 7),
         )
 
         async def dial(host: str, port: int) -> anyio.abc.ByteStream:

@@ -63,6 +63,7 @@ class Broker(Machine):
             now_ms=lambda: self.now_ms,
             random_bytes=self.random.randbytes,
             unit=self.random.random,
+            process=lambda: (f"{name}-host", 7),
         )
         return connect(
             "127.0.0.1:9000",

@@ -19,7 +19,7 @@ from chronosdb.client.publishing.hooks import Publication, add_publish_hook
 from chronosdb.client.publishing.new_event import prepare_event
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
-from chronosdb.client.results import PublishResult, StoredEvent
+from chronosdb.client.results import GroupEvent, PublishResult, StoredEvent, Story
 from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.client.transaction import Transaction
@@ -44,10 +44,12 @@ from chronosdb.wire.errors import (
 from chronosdb.wire.event import Event
 from chronosdb.wire.messages import (
     Access,
+    FailedAttempt,
     GroupControls,
     GroupInfo,
     GroupMember,
     GroupMove,
+    GroupOutcome,
     GroupPartition,
     GroupSummary,
     NodeStats,
@@ -55,6 +57,7 @@ from chronosdb.wire.messages import (
     TopicInfo,
     TopicStats,
     UserInfo,
+    WorkerInfo,
 )
 from chronosdb.wire.retention import RetentionWarning
 
@@ -73,10 +76,13 @@ __all__ = [
     "Delivery",
     "DeliveryBatch",
     "Event",
+    "FailedAttempt",
     "GroupControls",
+    "GroupEvent",
     "GroupInfo",
     "GroupMember",
     "GroupMove",
+    "GroupOutcome",
     "GroupPartition",
     "GroupSummary",
     "ImplausibleTimeWarning",
@@ -102,6 +108,7 @@ __all__ = [
     "Seams",
     "Sent",
     "StoredEvent",
+    "Story",
     "StreamFactory",
     "Subscription",
     "Timeout",
@@ -111,6 +118,7 @@ __all__ = [
     "Transaction",
     "UserInfo",
     "Worker",
+    "WorkerInfo",
     "WorkerStatus",
     "WorkerStuck",
     "add_publish_hook",

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import warnings
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
+from typing import TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
@@ -14,6 +15,7 @@ from anyio.abc import TaskGroup
 from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
+from chronosdb.client.administration.group_events import group_events, retry_now
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.arguments import (
     BUFFER_BYTES,
@@ -55,7 +57,7 @@ from chronosdb.client.publishing.publisher import partition_finder, partition_of
 from chronosdb.client.publishing.shared_frames import SharedFrames
 from chronosdb.client.replay.options import check_follow, check_speed, replay_options
 from chronosdb.client.replay.replay import Replay
-from chronosdb.client.results import PublishResult, StoredEvent
+from chronosdb.client.results import GroupEvent, PublishResult, StoredEvent, Story
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
@@ -91,6 +93,8 @@ from chronosdb.wire.messages import (
     TopicInfo,
 )
 from chronosdb.wire.retention import RetentionWarning, window_warning
+
+T = TypeVar("T")
 
 
 class Client:
@@ -417,11 +421,13 @@ class Client:
             NotFound: no such topic.
             InvalidArgument: the id or key is invalid.
         """
-        check_name("topic", topic)
-        raw_id = check_message_id(message_id)
-        checked_key = None if key is None else check_key(key)
-        lookup = partial(Lookup, self._cluster, topic, raw_id, checked_key)
-        return await self._topics.routed(topic, lambda count: lookup(count).get())
+        return await self._look_up(topic, message_id, key, Lookup.get)
+
+    async def story(
+        self, topic: str, message_id: MessageId, *, key: Key | None = None
+    ) -> Story | None:
+        """Return an event with its outcome and failed attempts in each group; see `get`."""
+        return await self._look_up(topic, message_id, key, Lookup.story)
 
     # ---- pending events ----------------------------------------------------------------------
 
@@ -465,7 +471,7 @@ class Client:
         return await count_pending(self._cluster, selection, partitions)
 
     async def cancel(
-        self, topic: str, message_id: MessageId, *, key: Key | None = None
+        self, topic: str, message_id: MessageId, *, key: Key | None = None, queued: bool = False
     ) -> ChangeResult:
         """Cancel a pending event so that it never fires.
 
@@ -473,10 +479,16 @@ class Client:
         "already_fired" or "not_found". Pass the `key` the event was published with, if any.
         Without it, an id that was published under several keys is cancelled under all of them.
 
+        With `queued`, an event that has fired is withdrawn from each group that has not started it.
+        The outcome is then "cancelled" if no group had, and "partly_cancelled" if some had.
+
         Raises:
             NotFound: no such topic.
+            Overloaded: the event was queued before a restart or failover, less than the topic's
+                ack timeout ago. A consumer may still hold it.
         """
-        return await self._change(topic, message_id, key, None)
+        cancel = partial(Lookup.change, due_ms=None, queued=bool(queued))
+        return await self._look_up(topic, message_id, key, cancel)
 
     async def reschedule(
         self,
@@ -498,7 +510,8 @@ class Client:
             NotFound: no such topic.
         """
         due_ms, _ = due_time(at, after, self._seams.now_ms)
-        return await self._change(topic, message_id, key, NOW if due_ms is None else due_ms)
+        move = partial(Lookup.change, due_ms=NOW if due_ms is None else due_ms)
+        return await self._look_up(topic, message_id, key, move)
 
     async def cancel_where(
         self,
@@ -508,15 +521,19 @@ class Client:
         end: Time | None = None,
         key: Key | None = None,
         dry_run: bool = False,
+        queued: bool = False,
     ) -> int:
         """Cancel all pending events due in [start, end), and return their number.
 
+        With `queued`, also withdraw and count those that have fired, as `cancel` does.
         With `dry_run`, only count them. The count may be too low if a connection is lost during the
         call. Other arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
-        return await cancel_where(self._cluster, selection, partitions, dry_run=bool(dry_run))
+        return await cancel_where(
+            self._cluster, selection, partitions, dry_run=bool(dry_run), queued=bool(queued)
+        )
 
     def _pending_filter(
         self,
@@ -532,14 +549,18 @@ class Client:
             None if key is None else check_key(key),
         )
 
-    async def _change(
-        self, topic: str, message_id: MessageId, key: Key | None, due_ms: int | None
-    ) -> ChangeResult:
+    async def _look_up(
+        self,
+        topic: str,
+        message_id: MessageId,
+        key: Key | None,
+        run: Callable[[Lookup], Awaitable[T]],
+    ) -> T:
         check_name("topic", topic)
         raw_id = check_message_id(message_id)
         checked_key = None if key is None else check_key(key)
         lookup = partial(Lookup, self._cluster, topic, raw_id, checked_key)
-        return await self._topics.routed(topic, lambda count: lookup(count).change(due_ms))
+        return await self._topics.routed(topic, lambda count: run(lookup(count)))
 
     # ---- replay ------------------------------------------------------------------------------
 
@@ -650,6 +671,7 @@ class Client:
             self._seams.random_bytes(16).hex(),
             check_buffer_bytes(buffer_bytes),
             span_ms("max_stall", max_stall, MAX_DELAY_MS),
+            *self._seams.process(),
         )
         runtime_s = None
         if max_runtime is not None:
@@ -805,6 +827,33 @@ class Client:
         check_name("group", group)
         request = m.UpdateGroup(0, topic, group, *check_group_settings(settings, reset))
         return (await self._cluster.call(request)).controls
+
+    async def group_events(
+        self, topic: str, group: str, *, state: str | None = None
+    ) -> AsyncIterator[GroupEvent]:
+        """Iterate over the events that a group is "running" or "retrying"; by default, both.
+
+        The listing is in delivery order within each partition, and is not a snapshot.
+
+        Raises:
+            NotFound: no such topic or group.
+        """
+        check_name("group", group)
+        partitions = (await self._topics.describe(check_name("topic", topic))).partitions
+        async for event in group_events(self._cluster, topic, group, partitions, state):
+            yield event
+
+    async def retry_now(
+        self, topic: str, group: str, *, ids: Iterable[MessageId] | None = None
+    ) -> int:
+        """Make a group's waiting retries due now, all or those of `ids`, and return their number.
+
+        Raises:
+            NotFound: no such topic or group.
+        """
+        check_name("group", group)
+        partitions = (await self._topics.describe(check_name("topic", topic))).partitions
+        return await retry_now(self._cluster, topic, group, partitions, ids)
 
     async def reset_group(
         self,

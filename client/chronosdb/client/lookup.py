@@ -6,7 +6,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.results import StoredEvent, stored_event
+from chronosdb.client.results import StoredEvent, Story, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ProtocolError
 from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
@@ -45,14 +45,25 @@ class Lookup:
                 return events[matches[0]]
         return None
 
-    async def change(self, due_ms: int | None) -> ChangeResult:
-        """Reschedule the matches, or cancel them if `due_ms` is None.
+    async def story(self) -> Story | None:
+        """Return the first match with its outcome in each group, or None."""
+        if (event := await self.get()) is None:
+            return None
+        request = m.GetStory(0, self._topic, event.partition, self._message_id, self._partitions)
+        reply = await self._cluster.call(request)
+        if not reply.event.state:
+            return None
+        event = stored_event(event.partition, reply.event)
+        return Story(event, reply.position, reply.fired_ms, reply.withdrawn, reply.groups)
+
+    async def change(self, due_ms: int | None, *, queued: bool = False) -> ChangeResult:
+        """Reschedule the matches, or cancel them if `due_ms` is None, even if they are `queued`.
 
         The home partition is changed without a lookup, so the usual case takes one request.
         """
-        outcomes = await self._change([self._search.home], due_ms)
+        outcomes = await self._change([self._search.home], due_ms, queued)
         if self._partitions > 1:
-            outcomes += await self._change(await self._elsewhere(outcomes[0]), due_ms)
+            outcomes += await self._change(await self._elsewhere(outcomes[0]), due_ms, queued)
         return ChangeResult(text_id(self._message_id), min(outcomes, key=OUTCOMES.index))
 
     async def _elsewhere(self, at_home: Outcome) -> list[int]:
@@ -77,9 +88,16 @@ class Lookup:
                 self._search.add(partition, event.key)
         return events
 
-    async def _change(self, partitions: list[int], due_ms: int | None) -> list[Outcome]:
-        fields = self._message_id, due_ms, self._partitions
-        requests = [m.Change(0, self._topic, one, *fields) for one in partitions]
+    async def _change(
+        self, partitions: list[int], due_ms: int | None, queued: bool
+    ) -> list[Outcome]:
+        topic, name, count = self._topic, self._message_id, self._partitions
+        requests = [
+            m.Withdraw(0, topic, one, name, count)
+            if queued
+            else m.Change(0, topic, one, name, due_ms, count)
+            for one in partitions
+        ]
         return [_outcome(reply) for reply in await self._cluster.call_each(requests)]
 
 

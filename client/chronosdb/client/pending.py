@@ -8,17 +8,13 @@ from __future__ import annotations
 import heapq
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
-from typing import Final
+from typing import Any, Final
 
-from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.results import StoredEvent
-from chronosdb.wire import EventBatch
+from chronosdb.client.results import StoredEvent, page_events
 from chronosdb.wire import messages as m
-from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
-from chronosdb.wire.text import text_id
 
 #: Page sizes are divided among the partitions, down to the per-partition minimums.
 _PAGE_ROWS: Final = 1000
@@ -69,17 +65,20 @@ async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: 
 
 
 async def cancel_where(
-    cluster: Cluster, selection: PendingFilter, partitions: int, *, dry_run: bool
+    cluster: Cluster,
+    selection: PendingFilter,
+    partitions: int,
+    *,
+    dry_run: bool,
+    queued: bool = False,
 ) -> int:
-    """Cancel the matching pending events and return their number. With `dry_run`, only count."""
-    total = 0
+    """Cancel the matching pending and `queued` events, and return their number."""
+    total, kind = 0, m.WithdrawWhere if queued else m.CancelWhere
     for index in range(partitions):
-        after: Place | None = None
+        after: Any = None  # Each kind of request has its own cursor.
         while True:
-            reply = await cluster.call(
-                m.CancelWhere(
-                    0, selection.topic, index, *selection.criteria, after, MAX_PAGE_ROWS, dry_run
-                )
+            reply: m.CancelledWhere | m.WithdrawnWhere = await cluster.call(
+                kind(0, selection.topic, index, *selection.criteria, after, MAX_PAGE_ROWS, dry_run)
             )
             total += reply.count
             after = reply.next
@@ -112,7 +111,7 @@ class _Cursor:
             page = await self._cluster.call(
                 m.ListPending(0, *where, self._after, self._limit, self._page_bytes)
             )
-            self._rows = _events(self._partition, page)[::-1]
+            self._rows = page_events("pending", self._partition, page)[::-1]
             self._after = page.next
             self._limit = min(2 * self._limit, self._limit_max)
             self._more = page.next is not None
@@ -125,26 +124,3 @@ async def _push(
     event = await cursor.next()
     if event is not None:
         heapq.heappush(heap, (event.schedule_ts, event.offset, number, event))
-
-
-def _events(partition: int, page: m.PendingPage) -> list[StoredEvent]:
-    if not page.batch:
-        return []
-    batch = EventBatch(page.batch)
-    offsets = checked_column("offsets", page.offsets, batch.count)
-    published = checked_column("published", page.published, batch.count)
-    return [
-        StoredEvent(
-            state="pending",
-            message_id=text_id(batch.message_id(i)),
-            payload=batch.payload(i),
-            meta=decode_meta(batch.meta(i)),
-            key=batch.key(i),
-            schedule_ts=batch.due[i],
-            expires_ts=batch.expires(i),
-            published_ts=published[i],
-            partition=partition,
-            offset=offsets[i],
-        )
-        for i in range(batch.count)
-    ]

@@ -10,6 +10,7 @@ import msgspec
 from chronosdb.client.meta import decode_meta
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
+from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.json_payload import decode_json
 from chronosdb.wire.text import text_id
@@ -63,6 +64,59 @@ class StoredEvent:
     def json(self) -> Any:
         """Decode the payload as JSON; raise ValueError if it is not JSON."""
         return decode_json(self.payload, self.message_id)
+
+
+@dataclass(frozen=True, slots=True)
+class Story:
+    """An event, and what became of it in each consumer group."""
+
+    event: StoredEvent
+    #: Its index in the partition's delivery order and when it fired (epoch ms); None until then.
+    position: int | None
+    fired_ts: int | None
+    #: Whether it was withdrawn from all groups, including those that are created later.
+    withdrawn: bool
+    #: Sorted by group name. Empty unless the event has fired.
+    groups: list[m.GroupOutcome]
+
+    def of(self, group: str) -> m.GroupOutcome | None:
+        """Return the outcome in one group, or None if the story has none."""
+        return next((outcome for outcome in self.groups if outcome.group == group), None)
+
+
+@dataclass(frozen=True, slots=True)
+class GroupEvent:
+    """An event that a group is running or will retry. `outcome` has only its last failure."""
+
+    event: StoredEvent
+    position: int
+    outcome: m.GroupOutcome
+
+
+def page_events(
+    state: str, partition: int, page: m.PendingPage | m.GroupEventsPage
+) -> list[StoredEvent]:
+    """Decode the events of a listing's page. Raises ProtocolError if it is malformed."""
+    if not page.batch:
+        return []
+    batch = EventBatch(page.batch)
+    offsets = checked_column("offsets", page.offsets, batch.count)
+    published = checked_column("published", page.published, batch.count)
+    return [
+        StoredEvent(
+            state=state,
+            message_id=text_id(batch.message_id(i)),
+            payload=batch.payload(i),
+            meta=decode_meta(batch.meta(i)),
+            key=batch.key(i),
+            schedule_ts=batch.due[i],
+            expires_ts=batch.expires(i),
+            published_ts=published[i],
+            partition=partition,
+            offset=offsets[i],
+        )
+        for i in range(batch.count)
+    ]
 
 
 def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:

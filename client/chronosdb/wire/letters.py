@@ -30,7 +30,10 @@ _UNDECODABLE: Final = "undecodable"
 
 
 class FailureInfo(msgspec.Struct, frozen=True):
-    """The failure reason and origin of a dead letter. Each field is stored as a header."""
+    """The failure reason and origin of a dead letter. Each field is stored as a header.
+
+    The exception's fields are stored only if they are known, under names that start with `chronos.`.
+    """
 
     reason: str
     group: str
@@ -40,6 +43,9 @@ class FailureInfo(msgspec.Struct, frozen=True):
     offset: int
     message_id: str
     schedule_ts: int
+    error_type: str = ""
+    error_place: str = ""
+    traceback: str = ""
 
 
 class Letter(NamedTuple):
@@ -112,7 +118,12 @@ class Selection:
         )
 
 
-_RESERVED: Final = frozenset({*FailureInfo.__struct_fields__, _UNDECODABLE})
+#: The header of each field of `FailureInfo`.
+_HEADERS: Final = {
+    field.name: field.name if field.required else f"chronos.{field.name}"
+    for field in msgspec.structs.fields(FailureInfo)
+}
+_RESERVED: Final = frozenset({*_HEADERS.values(), _UNDECODABLE})
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(dict[str, Any]).decode
 _decode_failure_info = msgspec.msgpack.Decoder(FailureInfo).decode
@@ -125,18 +136,24 @@ def dead_letter_topic(topic: str) -> str:
 
 def with_failure_info(meta: bytes, failure: FailureInfo) -> bytes:
     """Add the failure details in `failure` to the encoded headers `meta`."""
+    details = {
+        _HEADERS[name]: value
+        for name, value in msgspec.structs.asdict(failure).items()
+        if value or _HEADERS[name] == name
+    }
     try:
         own = {_escaped(name): value for name, value in _headers(meta).items()}
-        return _encode(own | msgspec.structs.asdict(failure))
+        return _encode(own | details)
     except UNREADABLE:
-        return _encode({_UNDECODABLE: meta} | msgspec.structs.asdict(failure))
+        return _encode({_UNDECODABLE: meta} | details)
 
 
 def split_failure_info(meta: bytes) -> tuple[FailureInfo | None, bytes]:
     """Split a dead letter's headers into failure details, if any, and the original headers."""
     try:
         headers = _headers(meta)
-        failure = _decode_failure_info(meta)
+        details = {name: headers[header] for name, header in _HEADERS.items() if header in headers}
+        failure = _decode_failure_info(_encode(details))
     except UNREADABLE:
         return None, meta
     raw = headers.get(_UNDECODABLE)

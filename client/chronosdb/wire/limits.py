@@ -41,6 +41,9 @@ MAX_REPLAY_BYTES: Final = 16 * 1024 * 1024
 MAX_ACK_RUNS: Final = 16_384
 MAX_REASON_CHARS: Final = 1024
 MAX_PAUSE_REASON_CHARS: Final = 256
+#: A failure's traceback; and its exception type, its place, or a member's host name.
+MAX_TRACEBACK_CHARS: Final = 8192
+MAX_LABEL_CHARS: Final = 256
 MAX_EXTEND_MS: Final = 12 * 60 * 60 * 1000
 MAX_DELAY_MS: Final = 366 * 24 * 60 * 60 * 1000
 

@@ -12,7 +12,9 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from typing import Final, Literal, TypeAlias, get_args
 
-Outcome: TypeAlias = Literal["rescheduled", "cancelled", "already_fired", "not_found"]
+Outcome: TypeAlias = Literal[
+    "rescheduled", "partly_cancelled", "cancelled", "already_fired", "not_found"
+]
 #: If partitions report different outcomes of a change to one id, the first of these is the result.
 OUTCOMES: Final[tuple[Outcome, ...]] = get_args(Outcome)
 

@@ -10,7 +10,7 @@ from chronosdb.sched.cursor import Cursor
 from chronosdb.sched.errors import CorruptStateError, PolicyError, RecurrenceError, SchedError
 from chronosdb.sched.group import Failure, Grant, GroupQueue
 from chronosdb.sched.keyed import KeyedQueue
-from chronosdb.sched.lease import Lease, LeaseTable
+from chronosdb.sched.lease import Lease, LeaseTable, Stage
 from chronosdb.sched.pending import PendingSet
 from chronosdb.sched.quota import Demand, Limits, Quota, Share
 from chronosdb.sched.recurrence import Recurrence
@@ -51,6 +51,7 @@ __all__ = [
     "RunSet",
     "SchedError",
     "Share",
+    "Stage",
     "Wanted",
     "Wheel",
     "assign",

@@ -21,7 +21,7 @@ of a consumer that is gone, and `next_event_ms` asks for that call at once.
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from chronosdb.sched.lease import Lease, LeaseTable, Piece, Stage
@@ -59,6 +59,8 @@ class Failure:
     position: int
     attempt: int
     retry: Retry | None
+    #: The consumer that had the event.
+    member: int = field(default=0, compare=False)
 
 
 class _Departure(NamedTuple):
@@ -184,6 +186,26 @@ class GroupQueue:
     def is_parked(self, position: int) -> bool:
         """Return whether the event numbered `position` is waiting to be dead-lettered."""
         return position in self._parked
+
+    def untouched(self, start: int, stop: int) -> list[Run]:
+        """Return the events numbered `[start, stop)` that wait for their first delivery."""
+        return self._ahead.gaps(max(start, self._fresh), stop)
+
+    def leases(self, start: int, stop: int) -> list[Piece]:
+        """Return the leases on the events numbered `[start, stop)`."""
+        return self._leases.overlaps(start, stop)
+
+    def next_leases(self, start: int, limit: int) -> list[Piece]:
+        """Return the first `limit` leases from the event numbered `start` on."""
+        return self._leases.following(start, limit)
+
+    def next_retries(self, start: int, limit: int) -> RetryRows:
+        """Return the first `limit` retries from the event numbered `start` on."""
+        return self._retries.following(start, limit)
+
+    def reschedule(self, rows: RetryRows) -> None:
+        """Give retries new due times, unless they were delivered or settled meanwhile."""
+        self._retries.reschedule(rows)
 
     def take(
         self,
@@ -517,7 +539,7 @@ class GroupQueue:
         self._take_back(piece, due_ms)
         retry = Retry(_next(lease.attempt), due_ms, lease.failures)
         queued = (position for position in range(start, stop) if position in self._retries)
-        return [Failure(position, lease.attempt, retry) for position in queued]
+        return [Failure(position, lease.attempt, retry, lease.member) for position in queued]
 
     def _failed(
         self,
@@ -533,12 +555,12 @@ class GroupQueue:
         failures = _next(lease.failures)
         if self.policy.exhausted(ATTEMPTS_MAX if final else failures):
             self._parked.add(start, stop)
-            return [Failure(position, lease.attempt, None) for position in range(start, stop)]
+            return [Failure(at, lease.attempt, None, lease.member) for at in range(start, stop)]
         if delay_ms is None:
             delay_ms = self.policy.delay_ms(failures, unit)
         retry = Retry(_next(lease.attempt), now_ms + delay_ms, failures)
         self._retries.put(start, retry, stop - start)
-        return [Failure(position, lease.attempt, retry) for position in range(start, stop)]
+        return [Failure(at, lease.attempt, retry, lease.member) for at in range(start, stop)]
 
 
 def _next(number: int) -> int:

@@ -188,6 +188,10 @@ class LeaseTable:
         """Return the leases on the events numbered `[start, stop)`."""
         return self._leases.overlaps(start, stop)
 
+    def following(self, start: int, limit: int) -> list[Piece]:
+        """Return the first `limit` leases from the event numbered `start` on."""
+        return self._leases.following(start, limit)
+
     def next_deadline_ms(self) -> int | None:
         """Return the earliest lease deadline, if any."""
         return self._earliest.min()

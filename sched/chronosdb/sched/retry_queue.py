@@ -41,6 +41,21 @@ class RetryQueue:
         snapshot.update(self._due.rows())
         return snapshot
 
+    def following(self, start: int, limit: int) -> RetryRows:
+        """Return the first `limit` retries from the event numbered `start` on."""
+        both = RetryTable()
+        for table in (self._waiting, self._due):
+            both.update(table.following(start, limit))
+        return both.following(start, limit)
+
+    def reschedule(self, rows: RetryRows) -> None:
+        """Replace those of the given retries that still wait for the same attempt."""
+        is_waiting = [
+            (retry := self._waiting.get(position)) is not None and retry.attempt == attempt
+            for position, attempt, *_ in rows.tolist()
+        ]
+        self._waiting.update(rows.compress(is_waiting))
+
     def put(self, position: int, retry: Retry, count: int = 1) -> None:
         """Queue the same retry for `count` consecutive events, which must not be queued yet."""
         assert position not in self

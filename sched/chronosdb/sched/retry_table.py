@@ -77,6 +77,16 @@ class RetryTable(Mapping[int, Retry]):
         """Return all retries as a read-only array, sorted by delivery position."""
         return _rows(b"".join(self._pages))
 
+    def following(self, start: int, limit: int) -> RetryRows:
+        """Return the first `limit` retries from the event numbered `start` on."""
+        if not self._pages:
+            return _rows(b"")
+        index, at = self._locate(start)
+        packed = bytearray(self._pages[index][at:])
+        while len(packed) < limit * _ROW.size and (index := index + 1) < len(self._pages):
+            packed += self._pages[index]
+        return _rows(bytes(packed))[:limit]
+
     def has_below(self, end: int) -> bool:
         """Tell whether the table has a retry for any event with a sequence number below `end`."""
         return bool(self._pages) and self._firsts[0] < end

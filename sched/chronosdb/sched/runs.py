@@ -241,6 +241,12 @@ class RunMap(_Runs, Generic[V]):
         first, last = self._overlapping(start, stop)
         return self._valued(first, last, start, stop)
 
+    def following(self, start: int, limit: int) -> list[tuple[int, int, V]]:
+        """Return the first `limit` stored ranges from `start` on, with their values."""
+        first = bisect_right(self._stops, start)
+        last = min(first + limit, len(self._values))
+        return self._valued(first, last, start, self._stops[-1]) if first < last else []
+
     def cut(self, start: int, stop: int) -> list[tuple[int, int, V]]:
         """Remove and return the parts of stored ranges in `[start, stop)`, with their values."""
         if (i := self._pop_exact(start, stop)) is not None:

@@ -42,6 +42,11 @@ REQUESTS = [
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),
     (m.CountPending(0, "idle", 0, 0, 1, None), "read topic idle"),
     (m.CancelWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
+    (m.GetStory(0, "idle", 0, b"a"), "read topic idle"),
+    (m.ListGroupEvents(0, "t", 0, "g", None, 0, 1), "read topic t"),
+    (m.RetryNow(0, "t", 0, "g", None, 0), "change topic t"),
+    (m.Withdraw(0, "idle", 0, b"a"), "change topic idle"),
+    (m.WithdrawWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
     (m.Subscribe(0, 1, "idle", "g", "shared", "earliest", 1), "consume group idle g"),
     (m.Ack(0, SUBSCRIPTION, 0, RUNS), "consume group t g"),
     (m.Nack(0, SUBSCRIPTION, 0, 0, 1, 0, ""), "consume group t g"),
@@ -145,7 +150,7 @@ def test_every_client_message_has_an_operation_and_a_row_here():
     messages = set(get_args(m.ClientMessage)) - {m.Hello, m.Ping, m.Pong, m.Closing}
     schemas = {operation.schema for operation in OPERATIONS.values()}
     assert {one for one in schemas if one.__module__.startswith("chronosdb.wire")} == messages
-    without_response = {m.Credit, m.Idle, m.ReplayCredit, m.ReplayEnd}
+    without_response = {m.Credit, m.Idle, m.Buffered, m.ReplayCredit, m.ReplayEnd}
     assert {type(request) for request, _ in REQUESTS} == messages - without_response
 
 

@@ -13,13 +13,19 @@ import pytest
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.records import GroupSnapshot, Kind, RetryRow, SettleReason
+from chronosdb.node.partition.stored.records import (
+    FailureNote,
+    GroupSnapshot,
+    Kind,
+    RetryRow,
+    SettleReason,
+)
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.sched import Cursor
 from chronosdb.wal import Draft, KeyValue, Log, LogOptions, MemoryKV, Record
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.batch import RELATIVE
-from chronosdb.wire.messages import LogName
+from chronosdb.wire.messages import ErrorTrace, LogName
 from tests.support.memory_disk import MemoryDisk
 
 DOCUMENT: Final = (Path(__file__).parents[3] / "node" / "FORMAT.md").read_text()
@@ -42,6 +48,7 @@ def third() -> EventBatch:
 def example_records() -> list[Draft]:
     second = T_MS + 1000
     target, serial = LogName("t", 8, 0), relay_records.Serial(1, 2, 0)
+    runs, error = records.pack_runs([(0, 1)]), ErrorTrace("E", "f:1", "")
     moved = due({2: T_MS + 9000})
     return [
         records.epoch_start("n1", T_MS, 1),
@@ -59,6 +66,8 @@ def example_records() -> list[Draft]:
         relay_records.enqueue([relay_records.Entry(target, b"\0", bytes(third().blob))], second, 1),
         relay_records.received({b"s": serial}, second, 1),
         relay_records.relayed(target, serial, second, 1),
+        records.withdraw([(0, 1)], second, 1),
+        records.failure(FailureNote("billing", runs, 1, "bad", True, error, None), second, 1),
         records.seal(second, 1),
     ]
 

@@ -79,6 +79,10 @@ class DeadLetter:
     #: Malformed headers appear as raw bytes under "undecodable".
     meta: dict[str, MetaValue]
     key: bytes | None
+    #: The last attempt's exception, where it was raised, and its traceback; empty if unknown.
+    error_type: str = ""
+    error_place: str = ""
+    traceback: str = ""
 
     def json(self) -> Any:
         """Decode the payload as JSON; raise ValueError if it is not JSON."""

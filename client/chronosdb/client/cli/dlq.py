@@ -11,6 +11,7 @@ from chronosdb.client import Client, DeadLetter
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
+from chronosdb.client.cli.outcomes import traceback_rows
 from chronosdb.client.cli.output import counted
 from chronosdb.client.cli.time_options import (
     cli_bound,
@@ -215,6 +216,9 @@ def _as_json(letter: DeadLetter) -> dict[str, Any]:
         "group": letter.group,
         "reason": letter.reason,
         "attempts": letter.attempts,
+        "error_type": letter.error_type,
+        "error_place": letter.error_place,
+        "traceback": letter.traceback,
         **bytes_fields("key", letter.key),
         "meta": json_meta(letter.meta),
         **bytes_fields("payload", letter.payload),
@@ -233,4 +237,6 @@ def _as_rows(letter: DeadLetter) -> list[tuple[str, object]]:
         *([] if letter.key is None else [("key", bytes_text(letter.key))]),
         *(("meta", f"{name}={value}") for name, value in json_meta(letter.meta).items()),
         ("payload", bytes_text(letter.payload)),
+        *([("raised at", letter.error_place)] if letter.error_place else []),
+        *traceback_rows("traceback", letter.traceback),
     ]

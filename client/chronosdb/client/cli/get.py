@@ -7,9 +7,10 @@ from typing import Any
 
 import click
 
-from chronosdb.client import StoredEvent
+from chronosdb.client import Client, Conflict, StoredEvent, Story
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
+from chronosdb.client.cli.outcomes import outcome_as_json, outcome_rows
 from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time, json_meta
 
 
@@ -19,15 +20,34 @@ from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time, j
 @click.option("--key", help="The event's key, to search one partition instead of all.")
 @pass_app
 def get(app: App, topic: str, message_id: str, key: str | None) -> None:
-    """Show the state, due time and contents of an event."""
+    """Show the contents of an event, and what became of it in each group."""
     raw_key = None if key is None else os.fsencode(key)
-    event = app.run(lambda db: db.get(topic, message_id, key=raw_key))
-    if event is None:
+
+    async def look_up(db: Client) -> Story | None:
+        try:
+            return await db.story(topic, message_id, key=raw_key)
+        except Conflict as error:  # The node runs an earlier version.
+            app.output.note(f"outcomes are not shown: {error.message}")
+            event = await db.get(topic, message_id, key=raw_key)
+            return None if event is None else Story(event, None, None, False, [])
+
+    story = app.run(look_up)
+    if story is None:
         raise Failure(f'topic "{topic}" has no event "{message_id}"', Exit.NOT_FOUND)
     if app.json:
-        app.output.json(event_as_json(topic, event))
-    else:
-        app.output.text([f"{name:<13}{value}" for name, value in _as_rows(topic, event)])
+        fired = {
+            "position": story.position,
+            "fired_ts": story.fired_ts,
+            "withdrawn": story.withdrawn,
+        }
+        groups = list(map(outcome_as_json, story.groups))
+        app.output.json(event_as_json(topic, story.event) | fired | {"groups": groups})
+        return
+    rows = _as_rows(topic, story.event)
+    if story.withdrawn:
+        rows.append(("withdrawn", "from all groups, including future ones"))
+    rows += [row for outcome in story.groups for row in outcome_rows(outcome)]
+    app.output.text([f"{name:<13}{value}" for name, value in rows])
 
 
 def event_as_json(topic: str, event: StoredEvent) -> dict[str, Any]:

@@ -8,6 +8,7 @@ import click
 
 from chronosdb.client import GroupControls, GroupInfo, GroupMove, GroupSummary
 from chronosdb.client.arguments import MODES, check_group_settings
+from chronosdb.client.cli import group_events
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.output import counted
@@ -118,6 +119,10 @@ def update(
     _show_controls(app, topic, name, controls)
 
 
+group.add_command(group_events.events)
+group.add_command(group_events.retry)
+
+
 @group.command("list")
 @click.argument("topic")
 @pass_app
@@ -171,9 +176,17 @@ def show(app: App, topic: str, name: str) -> None:
     )
     app.output.text([""])
     app.output.table(
-        ("member", "client", "partitions", "leased", "credits"),
+        ("member", "client", "partitions", "leased", "credits", "host", "pid"),
         [
-            (m.id, m.client, ",".join(map(str, m.partitions)), m.leased, m.credits)
+            (
+                m.id,
+                m.client,
+                ",".join(map(str, m.partitions)),
+                m.leased,
+                m.credits,
+                m.host,
+                m.pid or "",
+            )
             for m in info.members
         ],
     )

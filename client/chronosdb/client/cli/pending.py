@@ -106,6 +106,9 @@ def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: s
 @_filter_options
 @click.option("--all", "everything", is_flag=True, help="Cancel every pending event of TOPIC.")
 @click.option("--dry-run", is_flag=True, help="Count the matching events without cancelling them.")
+@click.option(
+    "--queued", is_flag=True, help="Also withdraw due events that no handler has started."
+)
 @yes_option
 @pass_app
 def cancel(
@@ -118,33 +121,39 @@ def cancel(
     key: str | None,
     everything: bool,
     dry_run: bool,
+    queued: bool,
     yes: bool,
 ) -> None:
     """Cancel pending events of TOPIC.
 
     Select one event by ID, or many with --start, --end, --key or --all. On a terminal, the command
     asks before it cancels more than one event.
+
+    With --queued, a due event is withdrawn from each group that has not started it. If another
+    group has, the outcome is "partly cancelled", and the exit code is that of a conflict.
     """
     if message_id is not None:
         if start_ms is not None or end_ms is not None or everything or dry_run:
             raise click.UsageError(
                 "An ID cannot be combined with --start, --end, --all or --dry-run."
             )
-        result = app.run(lambda db: db.cancel(topic, message_id, key=_key(key)))
+        result = app.run(lambda db: db.cancel(topic, message_id, key=_key(key), queued=queued))
         _report(app, topic, result, action="cancelled")
         return
     if start_ms is None and end_ms is None and key is None and not everything:
         raise click.UsageError("No events selected: pass an ID, --start, --end, --key or --all.")
+    where: dict[str, Any] = {"start": start_ms, "end": end_ms, "key": _key(key)}
     if not (yes or dry_run) and sys.stdin.isatty() and sys.stderr.isatty():
         found = app.run(
-            lambda db: db.count_pending(topic, start=start_ms, end=end_ms, key=_key(key))
+            lambda db: (
+                db.cancel_where(topic, **where, dry_run=True, queued=True)
+                if queued
+                else db.count_pending(topic, **where)
+            )
         )
-        confirm(f'Cancel {counted(found, "pending event")} of topic "{topic}"?', yes=found <= 1)
-    number = app.run(
-        lambda db: db.cancel_where(
-            topic, start=start_ms, end=end_ms, key=_key(key), dry_run=dry_run
-        )
-    )
+        events = counted(found, "pending or queued event" if queued else "pending event")
+        confirm(f'Cancel {events} of topic "{topic}"?', yes=found <= 1)
+    number = app.run(lambda db: db.cancel_where(topic, **where, dry_run=dry_run, queued=queued))
     if app.json:
         app.output.json({"topic": topic, "cancelled": number, "dry_run": dry_run})
     else:

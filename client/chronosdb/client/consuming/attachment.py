@@ -17,6 +17,7 @@ from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.network.connection import Connection, Sink
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
+from chronosdb.wire.limits import MAX_LABEL_CHARS
 
 #: The maximum number of position ranges (16 bytes each) per request.
 MAX_RUNS: Final = 4096
@@ -39,6 +40,8 @@ class SubscriptionOptions:
     #: See `Subscribe`.
     buffer_bytes: int = 0
     stall_ms: int = 0
+    host: str = ""
+    pid: int = 0
 
 
 class Source(NamedTuple):
@@ -96,6 +99,9 @@ class Attachment:
                 cooperative=self.cooperative,
                 buffer_bytes=options.buffer_bytes,
                 stall_ms=options.stall_ms,
+                host=options.host[:MAX_LABEL_CHARS].encode(errors="replace").decode(),
+                pid=options.pid,
+                inquiries=True,
             )
         )
 
@@ -189,6 +195,11 @@ class Attachment:
                 request, self.subscription, partition, encode_runs(runs), attempt, since_ms
             )
         )
+
+    def report_buffered(self, serial: int, runs: list[Run]) -> None:
+        """Answer an inquiry. The node takes the events that do not fit as started."""
+        packed = encode_runs(runs[:MAX_RUNS])
+        self.connection.send_one_way(lambda: m.Buffered(self.subscription, serial, packed))
 
     def report_idle(self) -> None:
         """Tell the node that the application waits for events, unless it knows that already."""

@@ -114,7 +114,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """Return the event to the group for immediate redelivery, without counting a failure."""
         self._settler.release(self._slice, "released")
 
-    async def dead_letter(self, reason: str = "") -> None:
+    async def dead_letter(self, reason: str = "", *, error: BaseException | None = None) -> None:
         """Move the event to the dead-letter topic, whatever attempts it has left.
 
         An event that is already in a dead-letter topic is retried instead.
@@ -123,21 +123,29 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             LeaseLost: this consumer no longer holds the lease.
             Conflict: the node is too old for this request.
         """
-        await self._nack(verdict(reason, final=True))
+        await self._nack(verdict(reason, final=True, error=error))
 
     async def nack(
-        self, delay: Duration | None = None, reason: str = "", *, counts: bool = True
+        self,
+        delay: Duration | None = None,
+        reason: str = "",
+        *,
+        counts: bool = True,
+        error: BaseException | None = None,
     ) -> None:
         """Request redelivery after `delay` seconds, or after the group's backoff by default.
 
-        `reason` is truncated to 1,024 characters and recorded if the event becomes a dead letter.
+        The event's story and its dead letter keep `reason`, and the type, place and traceback of
+        `error`. A reason is truncated to 1,024 characters; without an `error`, a longer one is also
+        kept as the traceback.
+
         With `counts=False`, the attempt does not count towards the topic's `max_attempts`.
 
         Raises:
             LeaseLost: this consumer no longer holds the lease.
             Conflict: the node is too old for `counts=False`.
         """
-        await self._nack(verdict(reason, delay, counts=counts))
+        await self._nack(verdict(reason, delay, counts=counts, error=error))
 
     async def _nack(self, how: Verdict) -> None:
         if lost := await self._settler.nack((self._slice,), how):
@@ -187,7 +195,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
             self._chunk.aborted |= {self._index}
         elif isinstance(error, Exception):
             try:
-                await self.nack(reason=f"{type(error).__name__}: {error}")
+                await self.nack(reason=f"{type(error).__name__}: {error}", error=error)
             except ChronosError:
                 # Do not mask the handler's error. The ack timeout will redeliver the event.
                 return
@@ -224,10 +232,15 @@ class DeliveryBatch(Sequence[Delivery]):
         await self._settler.ack(self._slices)
 
     async def nack(
-        self, delay: Duration | None = None, reason: str = "", *, counts: bool = True
+        self,
+        delay: Duration | None = None,
+        reason: str = "",
+        *,
+        counts: bool = True,
+        error: BaseException | None = None,
     ) -> None:
         """Request redelivery of the batch's events that are still leased; see `Delivery.nack`."""
-        await self._settler.nack(self._slices, verdict(reason, delay, counts=counts))
+        await self._settler.nack(self._slices, verdict(reason, delay, counts=counts, error=error))
 
     def transaction(self) -> TransactionBlock:
         """Start a transaction that acknowledges the whole batch; see `Delivery.transaction`.

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 
 import anyio
@@ -13,7 +13,7 @@ from chronosdb.client.consuming.chunk import ISOLATED, OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.leases import Leases
-from chronosdb.client.consuming.runs import runs_of
+from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.thread_safe_flag import ThreadSafeFlag
@@ -94,6 +94,22 @@ class Inbox:
             kept = min(keep, chunk.end - chunk.handed)
             keep -= kept
             self._release_from(chunk, chunk.handed + kept)
+
+    def buffered(self, account: NodeCredits, partition: int) -> list[Run]:
+        """Return the positions of the buffered events that came from one node and partition."""
+        return runs_of(
+            [
+                position
+                for chunk in self._chunks
+                if chunk.partition == partition and chunk.attachment.account is account
+                for position in chunk.positions[chunk.handed : chunk.end]
+            ]
+        )
+
+    def release_moved(self, is_current: Callable[[Chunk], bool]) -> None:
+        """Give up the buffered events of former leaders, which the new ones may withdraw."""
+        for chunk in [chunk for chunk in self._chunks if not is_current(chunk)]:
+            self._release_from(chunk, chunk.handed)
 
     def end(self, failure: ChronosError | None) -> None:
         """End the subscription's event queue and drop the buffered events. Idempotent."""

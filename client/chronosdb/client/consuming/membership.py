@@ -17,6 +17,7 @@ from anyio.abc import TaskGroup
 
 from chronosdb.client.consuming.attachment import MAX_RUNS, Attachment, SubscriptionOptions
 from chronosdb.client.consuming.background_acks import BackgroundAcks
+from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.leases import Renewal
 from chronosdb.client.consuming.node_subscription import NodeSubscription
@@ -240,7 +241,16 @@ class Membership:
                 changed=self._changed.fire,
             )
             tasks.start_soon(self._run_subscription, subscription)
+        self._inbox.release_moved(self._is_from_leader)
         self._rebalance(tasks)
+
+    def _is_from_leader(self, chunk: Chunk) -> bool:
+        """Tell whether events came from their partition's leader, as far as that is known."""
+        leaders = self._leaders()
+        if chunk.partition >= len(leaders) or not leaders[chunk.partition]:
+            return True
+        leader = self._subscriptions.get(leaders[chunk.partition])
+        return leader is not None and leader.attachment is chunk.attachment
 
     async def _run_subscription(self, subscription: NodeSubscription) -> None:
         try:

@@ -137,7 +137,10 @@ class NodeSubscription:
         raise AssertionError("unreachable: the backoff sequence is infinite")
 
     async def _subscribe(self, attachment: Attachment) -> Attachment:
-        def receive(message: m.Deliver | m.Reclaim) -> None:
+        def receive(message: m.Deliver | m.Reclaim | m.Inquire) -> None:
+            if isinstance(message, m.Inquire):
+                self._answer(attachment, message)
+                return
             attachment.idle = False
             if isinstance(message, m.Reclaim):
                 # In an ordered group, the partition has moved to another member.
@@ -159,6 +162,14 @@ class NodeSubscription:
             self._changed()
             self.return_credits()
         return attachment
+
+    def _answer(self, attachment: Attachment, inquiry: m.Inquire) -> None:
+        if inquiry.release:
+            self._inbox.share(inquiry.partition, keep_half=False)
+            self._inbox.maybe_idle.set()
+            self.return_credits()
+        buffered = self._inbox.buffered(self.account, inquiry.partition)
+        attachment.report_buffered(inquiry.serial, buffered)
 
     async def _is_lagging(self, error: ChronosError) -> bool:
         if not isinstance(error, NotFound):

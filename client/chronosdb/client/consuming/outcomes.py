@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from traceback import format_exception_only
 from typing import NamedTuple
 
 from chronosdb.client.arguments import span_ms
 from chronosdb.wire.event import Duration
-from chronosdb.wire.limits import MAX_DELAY_MS, MAX_REASON_CHARS
+from chronosdb.wire.limits import MAX_DELAY_MS
+from chronosdb.wire.messages import ErrorTrace
+from chronosdb.wire.traces import bounded_reason, trace_of
 
 
 class RetryLater(Exception):
@@ -39,14 +42,24 @@ class Verdict(NamedTuple):
     reason: str
     final: bool = False
     counts: bool = True
+    error: ErrorTrace | None = None
 
 
 def verdict(
-    reason: str, delay: Duration | None = None, *, final: bool = False, counts: bool = True
+    reason: str,
+    delay: Duration | None = None,
+    *,
+    final: bool = False,
+    counts: bool = True,
+    error: BaseException | None = None,
 ) -> Verdict:
-    """Validate the arguments of a nack. The reason becomes valid UTF-8 within its length limit."""
+    """Validate the arguments of a nack, and fit its texts into their limits."""
     delay_ms = None if delay is None else span_ms("delay", delay, MAX_DELAY_MS)
     if not isinstance(reason, str):
         raise TypeError(f"reason must be a str, not {type(reason).__name__}")
-    reason = reason[:MAX_REASON_CHARS].encode(errors="replace").decode()
-    return Verdict(delay_ms, reason, final, bool(counts))
+    if not isinstance(error, BaseException | None):
+        raise TypeError(f"error must be an exception, not {type(error).__name__}")
+    if error is not None and not reason:
+        reason = "".join(format_exception_only(error)).strip()
+    reason, trace = bounded_reason(reason, None if error is None else trace_of(error))
+    return Verdict(delay_ms, reason, final, bool(counts), trace)

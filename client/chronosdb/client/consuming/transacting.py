@@ -101,10 +101,11 @@ def _warn_of_own_ids(topic: str, slices: Sequence[Slice], effects: EffectList) -
 async def _fail(settler: Settler, slices: Sequence[Slice], error: Exception) -> None:
     """Nack deliveries because of an exception, which may ask for a delay or a dead letter."""
     cause, *others = leaf_exceptions(error)
-    how = verdict(f"{type(cause).__name__}: {cause}")
     if isinstance(cause, Reject) and not others:
         how = verdict(cause.reason, final=True)
     elif isinstance(cause, RetryLater) and not others:
         how = verdict(cause.reason, cause.delay, counts=cause.counts)
+    else:
+        how = verdict(f"{type(cause).__name__}: {cause}", error=cause)
     with suppress(ChronosError):  # Do not mask the block's error. The leases end by themselves.
         await settler.nack(slices, how)

@@ -42,6 +42,10 @@ def _system_now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def _this_process() -> tuple[str, int]:
+    return socket.gethostname(), os.getpid()
+
+
 @dataclass(frozen=True, slots=True)
 class Seams:
     """The client's clock and random sources, replaceable in tests."""
@@ -54,6 +58,8 @@ class Seams:
     unit: Callable[[], float] = random.random
     #: Waits until a handler's thread sets the event. Virtual time must not jump meanwhile.
     wait_for_thread: Callable[[anyio.Event], Awaitable[None]] = methodcaller("wait")
+    #: The host name and process id that a group member reports.
+    process: Callable[[], tuple[str, int]] = _this_process
 
 
 async def resolve_host(host: str) -> list[str]:

@@ -179,6 +179,7 @@ class SyncClient(SyncWrapper[Client]):
     publish = blocking(Client.publish)
     publish_many = blocking(Client.publish_many)
     get = blocking(Client.get)
+    story = blocking(Client.story)
     pending = streaming(Client.pending)
     count_pending = blocking(Client.count_pending)
     cancel = blocking(Client.cancel)
@@ -191,6 +192,8 @@ class SyncClient(SyncWrapper[Client]):
     pause_group = blocking(Client.pause_group)
     resume_group = blocking(Client.resume_group)
     update_group = blocking(Client.update_group)
+    group_events = streaming(Client.group_events)
+    retry_now = blocking(Client.retry_now)
     reset_group = blocking(Client.reset_group)
     delete_group = blocking(Client.delete_group)
 

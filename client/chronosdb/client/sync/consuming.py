@@ -107,13 +107,20 @@ class SyncDelivery:
         """Return the event to the group for immediate redelivery, without counting a failure."""
         self._on_loop(self._delivery.release)
 
-    def dead_letter(self, reason: str = "") -> None:
+    def dead_letter(self, reason: str = "", *, error: BaseException | None = None) -> None:
         """Move the event to the dead-letter topic; see `Delivery.dead_letter`."""
-        self._bridge.call(partial(self._delivery.dead_letter, reason))
+        self._bridge.call(partial(self._delivery.dead_letter, reason, error=error))
 
-    def nack(self, delay: Duration | None = None, reason: str = "", *, counts: bool = True) -> None:
+    def nack(
+        self,
+        delay: Duration | None = None,
+        reason: str = "",
+        *,
+        counts: bool = True,
+        error: BaseException | None = None,
+    ) -> None:
         """Request redelivery after `delay` seconds or the group's backoff; see `Delivery.nack`."""
-        self._bridge.call(partial(self._delivery.nack, delay, reason, counts=counts))
+        self._bridge.call(partial(self._delivery.nack, delay, reason, counts=counts, error=error))
 
     def extend(self, seconds: Duration) -> None:
         """Extend the ack deadline to `seconds` from now; see `Delivery.extend`."""
@@ -180,9 +187,16 @@ class SyncBatch:
         """Acknowledge the whole batch; see `DeliveryBatch.ack`."""
         self._bridge.call(self._batch.ack)
 
-    def nack(self, delay: Duration | None = None, reason: str = "", *, counts: bool = True) -> None:
+    def nack(
+        self,
+        delay: Duration | None = None,
+        reason: str = "",
+        *,
+        counts: bool = True,
+        error: BaseException | None = None,
+    ) -> None:
         """Request redelivery of the whole batch; see `DeliveryBatch.nack`."""
-        self._bridge.call(partial(self._batch.nack, delay, reason, counts=counts))
+        self._bridge.call(partial(self._batch.nack, delay, reason, counts=counts, error=error))
 
     def transaction(self) -> AbstractContextManager[Transaction]:
         """Commit the batch's ack together with effects; see `DeliveryBatch.transaction`."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import traceback
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress
 from typing import Final
@@ -163,21 +162,22 @@ class Consumer:
         cause, *others = leaf_exceptions(error)  # A task group wraps even a single exception.
         subject = f"{self._handler.name}: event {event.message_id!r}, attempt {event.attempt}"
         delay, reject, counts = None, False, True
+        traced: BaseException | None = None
         if isinstance(cause, Reject) and not others:
-            reject, reason = True, cause.reason
+            reject, reason, traced = True, cause.reason, cause
             log.warning("%s is rejected: %r", subject, reason)
         elif isinstance(cause, RetryLater) and not others:
             delay, reason, counts = cause.delay, cause.reason, cause.counts
             log.info("%s asks for a retry: %r", subject, reason)
         else:
-            reason = "".join(traceback.format_exception_only(cause)).strip()
+            reason, traced = "", cause  # The nack derives its reason from the exception.
             log.error("%s failed", subject, exc_info=error)
         # A handler may turn its cancellation into another exception. That is not a failure.
         await checkpoint_if_cancelled()
         # If a request fails, the node redelivers the event when its lease ends.
         if reject and not event.settled:
             with suppress(ChronosError):
-                await event.dead_letter(reason)
+                await event.dead_letter(reason, error=traced)
         if not counts and not event.settled:
             with suppress(ChronosError):
                 await event.nack(delay, reason, counts=False)
@@ -185,7 +185,7 @@ class Consumer:
                 log.warning("%s counts as failed: the node is too old for counts=False", subject)
         if not event.settled:  # Includes requests that the node is too old for.
             with suppress(ChronosError):
-                await event.nack(delay, reason)
+                await event.nack(delay, reason, error=traced)
 
 
 def _is_cancelling() -> bool:

@@ -4,10 +4,16 @@ from __future__ import annotations
 
 from typing import Annotated, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 from msgspec.structs import asdict
 
-from chronosdb.wire.limits import MAX_DELAY_MS, MAX_EXTEND_MS, MAX_MEMBER_CHARS
+from chronosdb.wire.limits import (
+    MAX_DELAY_MS,
+    MAX_EXTEND_MS,
+    MAX_LABEL_CHARS,
+    MAX_MEMBER_CHARS,
+    MAX_TRACEBACK_CHARS,
+)
 from chronosdb.wire.messages.base import (
     Answer,
     Count,
@@ -25,6 +31,15 @@ from chronosdb.wire.messages.connection import Done
 #: Why events are released: an unhandled error ended the consumer, their handler was told to stop,
 #: or no handler had them.
 ReleaseCause: TypeAlias = Annotated[str, Meta(pattern=r"^(crashed|interrupted|unstarted)\Z")]
+Label: TypeAlias = Annotated[str, Meta(max_length=MAX_LABEL_CHARS)]
+
+
+class ErrorTrace(Struct, frozen=True, array_like=True):
+    """The exception behind a failure: its type, where it was raised, and its traceback."""
+
+    error_type: Label = ""
+    error_place: Label = ""
+    traceback: Annotated[str, Meta(max_length=MAX_TRACEBACK_CHARS)] = ""
 
 
 class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
@@ -41,6 +56,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     client that may stall, as under a C call that holds the GIL, keeps its connection and leases for
     `stall_ms` of silence, provided that its host answers. 0 turns either off, and nodes below
     feature level 2 ignore both.
+
+    `host` and `pid` name the client's process. With `inquiries`, the client answers `Inquire`.
     """
 
     subscription: SubscriptionId
@@ -53,6 +70,9 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     cooperative: bool = False
     buffer_bytes: Count = 0
     stall_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
+    host: Label = ""
+    pid: Count = 0
+    inquiries: bool = False
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -147,6 +167,7 @@ class Nack(Request[Done], frozen=True, array_like=True, tag=35):
     final: bool = False
     #: Whether the attempt counts towards `max_attempts`. Nodes below feature level 2 ignore this.
     counts: bool = True
+    error: ErrorTrace | None = None
 
 
 class Extend(Request[Done], frozen=True, array_like=True, tag=36):
@@ -231,3 +252,24 @@ class Reclaim(Message, frozen=True, array_like=True, tag=125):
 
     subscription: SubscriptionId
     partition: PartitionId
+
+
+class Inquire(Message, frozen=True, array_like=True, tag=339):
+    """Ask a client which events of a partition wait in its buffer, or to `release` them all."""
+
+    subscription: SubscriptionId
+    partition: PartitionId
+    serial: Count
+    release: bool
+
+
+class Buffered(Message, frozen=True, array_like=True, tag=340):
+    """The answer to `Inquire`, which follows any `Release` that it caused. `runs` is as in `Ack`."""
+
+    sender = "client"
+    large = True
+    level = 2
+
+    subscription: SubscriptionId
+    serial: Count
+    runs: memoryview

@@ -78,7 +78,8 @@ class GroupMember(Struct, frozen=True, array_like=True):
     """A member of a consumer group.
 
     `leased` counts its unacknowledged events, and `credits` how many more it may be sent. `member`
-    is its id across nodes, and may be empty if it subscribed on only one node.
+    is its id across nodes, and may be empty if it subscribed on only one node. `host` and `pid` are
+    empty and 0 if the client does not report them.
     """
 
     id: int
@@ -87,6 +88,8 @@ class GroupMember(Struct, frozen=True, array_like=True):
     credits: int
     leased: int
     member: str = ""
+    host: str = ""
+    pid: int = 0
 
 
 class GroupInfo(Struct, frozen=True, array_like=True):

@@ -19,6 +19,8 @@ from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pull_server import PullServer
 from chronosdb.node.groups.puller import Puller
+from chronosdb.node.groups.stories import Stories
+from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
@@ -51,6 +53,8 @@ class Backend:
     coordinator: Coordinator
     offsets: OffsetStore
     letters: DeadLetters
+    stories: Stories
+    withdrawer: Withdrawer
     puller: Puller
     pull_server: PullServer
     schedules: Schedules

@@ -23,7 +23,7 @@ from chronosdb.node.api.access import ANONYMOUS, Credentials, LoginRequired, Pol
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import Sink
-from chronosdb.node.api.operations import pending
+from chronosdb.node.api.operations import pending, stories
 from chronosdb.node.api.operations.accounts import AccountOperations
 from chronosdb.node.api.operations.cluster import ClusterOperations
 from chronosdb.node.api.operations.events import EventOperations
@@ -34,6 +34,7 @@ from chronosdb.node.api.operations.positions import PositionOperations
 from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
 from chronosdb.node.api.operations.stateless import StatelessOperations
+from chronosdb.node.api.operations.stories import StoryOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
 from chronosdb.node.api.operations.transactions import TransactionOperations
@@ -45,6 +46,7 @@ from chronosdb.wire import messages as m
 class Session(
     EventOperations,
     PendingOperations,
+    StoryOperations,
     SubscriptionOperations,
     TransactionOperations,
     ReplayOperations,
@@ -71,6 +73,7 @@ class Service:
         self.policy = LoginRequired() if self.requires_login else Policy()
         events.serve(backend.broker.router)
         pending.serve(backend.broker.router)
+        stories.serve(backend)
         page.serve(backend.broker)
 
     async def run(self) -> None:

@@ -50,6 +50,8 @@ from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pull_server import PullServer
 from chronosdb.node.groups.puller import Puller
 from chronosdb.node.groups.steering import Steering
+from chronosdb.node.groups.stories import Stories
+from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
@@ -346,6 +348,8 @@ class Node:
             coordinator,
             OffsetStore(broker, metadata, fanout, consumers, coordinator),
             DeadLetters(broker, consumers, metadata),
+            Stories(broker, consumers, env.clock),
+            Withdrawer(broker, consumers),
             Puller(broker, metadata, fanout, env.random),
             PullServer(broker, consumers, fanout),
             schedules,

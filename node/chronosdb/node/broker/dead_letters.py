@@ -22,6 +22,7 @@ from typing import Final, NamedTuple, Protocol
 from weakref import WeakValueDictionary
 
 import trio
+from msgspec.structs import asdict
 
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
@@ -268,9 +269,10 @@ def _copy(
         offset=offset,
         message_id=original.message_id.decode(errors="replace"),
         schedule_ts=due_ms,
+        **(asdict(letter.error) if letter.error else {}),
     )
     return Row(
-        message_id=_id(source, letter),
+        message_id=letter_id(source, letter.group, letter.since_ms, letter.position),
         due_ms=NOW,
         key=original.key,
         meta=with_failure_info(original.meta, failure),
@@ -279,12 +281,7 @@ def _copy(
     )
 
 
-def _id(source: Partition, letter: DeadLetter) -> bytes:
-    origin = (
-        source.id.topic_id,
-        source.id.partition,
-        letter.group,
-        letter.since_ms,
-        letter.position,
-    )
+def letter_id(source: Partition, group: str, since_ms: int, position: int) -> bytes:
+    """Return the id that an event gets when it becomes a dead letter of a group."""
+    origin = source.id.topic_id, source.id.partition, group, since_ms, position
     return b"dlq-" + hashlib.blake2b(repr(origin).encode(), digest_size=16).hexdigest().encode()

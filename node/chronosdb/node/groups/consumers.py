@@ -25,7 +25,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import KeyedLock
-from chronosdb.raft import ClusterView
+from chronosdb.raft import ClusterView, FeatureLevel
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX
 
@@ -255,6 +255,9 @@ class Consumers:
     def led(self, partition: Partition) -> None:
         """Start delivering to connected consumers from a partition that this node now leads."""
         self._led[partition.id.topic_id, partition.id.partition] = partition
+        partition.dispatcher.failures.is_enabled = lambda: (
+            self._broker.feature_level >= FeatureLevel.V2
+        )
         for key, group in list(self._groups.items()):
             if key[0] == partition.id.topic and group.topic_id == partition.id.topic_id:
                 self._open_in(key, group, partition)

@@ -274,8 +274,14 @@ def _target(letter: Letter, topic: TopicInfo) -> int:
 def _copy_of(letter: Letter, partition: int, since_ms: int | None) -> Row:
     """Return the targeted event that retries a letter of a dead-letter partition."""
     batch, i = letter.batch, letter.row
-    letter_id = batch.message_id(i).decode(errors="replace")
-    origin = repr((partition, letter.position, letter.failed_ms, since_ms, letter_id))
-    copy_id = "retry-" + hashlib.blake2b(origin.encode(), digest_size=16).hexdigest()
-    key = batch.key(i) or b""
-    return Row(copy_id.encode(), NOW, key, batch.meta(i), batch.payload(i), RELATIVE | TARGETED)
+    name = retry_id(batch.message_id(i), (partition, letter.position, letter.failed_ms), since_ms)
+    return Row(name, NOW, batch.key(i) or b"", batch.meta(i), batch.payload(i), RELATIVE | TARGETED)
+
+
+def retry_id(letter_id: bytes, place: tuple[int, int, int], since_ms: int | None) -> bytes:
+    """Return the id of the event that retries a letter.
+
+    `place` is the letter's partition, position and time, and `since_ms` that of the redrive group.
+    """
+    origin = repr((*place, since_ms, letter_id.decode(errors="replace")))
+    return b"retry-" + hashlib.blake2b(origin.encode(), digest_size=16).hexdigest().encode()

@@ -148,7 +148,8 @@ def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
 
 def _kafka_member(number: int, member: MemberInfo, topic: str) -> GroupMember:
     partitions = sorted(member.assignment.partitions.get(topic, ()))
-    return GroupMember(number, member.client_id, partitions, 0, 0, member.member_id)
+    host = member.client_host.removeprefix("/")
+    return GroupMember(number, member.client_id, partitions, 0, 0, member.member_id, host)
 
 
 def _member(member: Subscription, partitions: Sequence[Partition]) -> GroupMember:
@@ -160,4 +161,6 @@ def _member(member: Subscription, partitions: Sequence[Partition]) -> GroupMembe
         # The member may still hold deliveries of a partition that was reassigned.
         sum(p.dispatcher.in_flight(member.group, member) for p in partitions),
         member.member,
+        member.worker.host,
+        member.worker.pid,
     )

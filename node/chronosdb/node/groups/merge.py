@@ -78,4 +78,6 @@ def _member(number: int, rows: Sequence[GroupMember]) -> GroupMember:
         sum(row.credits for row in rows),
         sum(row.leased for row in rows),
         rows[0].member,
+        max(row.host for row in rows),  # A node of an earlier version reports none.
+        max(row.pid for row in rows),
     )

@@ -111,6 +111,7 @@ class PullMember:
                     outcome=done,
                     final=request.verdict == "dead_letter",
                     counts=request.counts,
+                    error=request.error,
                 )
                 return True
             dispatcher.extend(self._group, member, runs, lease.attempt, request.ms or 0)

@@ -4,13 +4,20 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from typing import Final
 
+import trio
 from typing_extensions import override
 
 from chronosdb.node.partition.members import Member
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.runtime.future import Future
+from chronosdb.sched import RunSet
 from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS
-from chronosdb.wire.messages import Closing, Deliver, Reclaim, Subscribe
+from chronosdb.wire.messages import Closing, Deliver, Inquire, Reclaim, Subscribe, WorkerInfo
+
+#: How long a client may take to say what its buffer holds.
+_INQUIRY_S: Final = 0.5
 
 
 class Subscription(Member):
@@ -21,7 +28,7 @@ class Subscription(Member):
         member_id: int,
         request: Subscribe,
         client: str,
-        send: Callable[[Deliver | Reclaim | Closing], None],
+        send: Callable[[Deliver | Reclaim | Inquire | Closing], None],
         has_capacity: Callable[[], bool],
     ) -> None:
         self.id = member_id
@@ -29,6 +36,11 @@ class Subscription(Member):
         self.client = client
         #: The member's name on all nodes; empty if it is attached to this node only.
         self.member = request.member
+        self.worker: WorkerInfo = WorkerInfo(client, request.member, request.host, request.pid)
+        self._answers = request.inquiries
+        #: The unanswered inquiries by serial number, and the last number used.
+        self._inquiries: dict[int, Future[RunSet]] = {}
+        self._serial = 0
         self.subscription = request.subscription
         self.topic = request.topic
         self.group = request.group
@@ -81,6 +93,27 @@ class Subscription(Member):
     def reclaim(self, partition: int) -> None:
         if not self.gone:
             self._send(Reclaim(self.subscription, partition))
+
+    async def inquire(self, partition: int, *, release: bool = False) -> RunSet:
+        """Return the positions in the client's buffer, or have it `release` them.
+
+        A client that is too old or too slow to answer counts as having started all its events.
+        """
+        if self._answers and not self.gone:
+            serial = self._serial = self._serial + 1
+            answer = self._inquiries[serial] = Future[RunSet]()
+            try:
+                self._send(Inquire(self.subscription, partition, serial, release))
+                with trio.move_on_after(_INQUIRY_S):
+                    return await answer.get()
+            finally:
+                self._inquiries.pop(serial, None)
+        return RunSet()
+
+    def answer(self, serial: int, buffered: RunSet) -> None:
+        """Take the client's answer to an inquiry, unless it comes too late."""
+        if (waiting := self._inquiries.pop(serial, None)) is not None:
+            waiting.set(buffered)
 
     def end(self, reason: str) -> None:
         """Close the connection because the topic or group was deleted; the client resubscribes.

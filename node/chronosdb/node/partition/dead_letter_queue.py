@@ -59,4 +59,7 @@ class DeadLetterQueue:
 
 
 def _size(letters: Iterable[DeadLetter]) -> int:
-    return sum(_LETTER_BYTES + len(letter.reason) for letter in letters)
+    return sum(
+        _LETTER_BYTES + len(letter.reason) + (len(letter.error.traceback) if letter.error else 0)
+        for letter in letters
+    )

@@ -14,6 +14,7 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.partition.failures import Cause, FailureWriter
 from chronosdb.node.partition.gate import Gate
 from chronosdb.node.partition.members import Member, Reclaimer
 from chronosdb.node.partition.reading.fetcher import Fetcher
@@ -33,7 +34,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.sched import Failure, GroupQueue, KeyedQueue, RetryPolicy, RetryRows, RunSet
 from chronosdb.wal import CorruptRecord
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
-from chronosdb.wire.messages import Deliver, DeliverSuspects, ReleaseCause
+from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
 
 #: Events leased between two checks of a member's capacity.
 _STEP: Final = 256
@@ -67,6 +68,7 @@ class DeadLetter:
     position: int
     attempts: int
     reason: str
+    error: ErrorTrace | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -197,6 +199,11 @@ class Dispatcher:
         self._committer = committer
         self._counters = counters
         self._on_dead_letters = on_dead_letters
+        self.failures = FailureWriter(committer)
+        #: The groups that get no deliveries for a moment, while events are withdrawn.
+        self.held: set[str] = set()
+        #: Called with a group's name when it gets a new queue, before any delivery from that.
+        self.on_open: Callable[[str], None] = lambda _name: None
         self._groups: dict[str, _Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
@@ -237,6 +244,7 @@ class Dispatcher:
             self._groups[name] = _Group(name, saved, queue, self._reader(queue), policy)
             self._active.pop(name, None)
             self._skip_deleted(name)
+            self.on_open(name)
         else:
             group.set_policy(policy)
 
@@ -316,6 +324,15 @@ class Dispatcher:
             is_paused=queue.is_paused or group.letter_bytes >= _LETTER_BYTES_MAX,
         )
 
+    def queue(self, name: str) -> GroupQueue | None:
+        """Return a group's queue, or None if no member has joined it on this leader."""
+        group = self._groups.get(name)
+        return None if group is None or self.is_stale(name) else group.queue
+
+    def has_leases(self, name: str) -> bool:
+        """Tell whether any of a group's deliveries await an ack, even from before a reset."""
+        return name in self._groups and self._groups[name].queue.leased > 0
+
     def in_flight(self, name: str, member: Member) -> int:
         """Count the deliveries leased to a member in this partition."""
         group = self._groups.get(name)
@@ -365,7 +382,7 @@ class Dispatcher:
         else:
             failures = group.queue.crash(member.id, now_ms, self._env.random.random())
             with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
-                self._failed(name, failures, _CRASHED, _ignore)
+                self._failed(name, failures, Cause(_CRASHED, member=member), _ignore)
         self.wake()
 
     def give_back(
@@ -390,7 +407,7 @@ class Dispatcher:
             if cause == "crashed":
                 unit = self._env.random.random()
                 failures = group.queue.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
-                self._failed(name, failures, _CRASHED, _ignore)
+                self._failed(name, failures, Cause(_CRASHED, member=member), _ignore)
             else:
                 started = cause == "interrupted"
                 group.queue.give_back(*run, member.id, attempt, now_ms=now_ms, started=started)
@@ -525,6 +542,7 @@ class Dispatcher:
         outcome: Outcome,
         final: bool = False,
         counts: bool = True,
+        error: ErrorTrace | None = None,
     ) -> None:
         """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
 
@@ -546,7 +564,9 @@ class Dispatcher:
         if not failures:
             self.wake()  # The nack of an event that was acked meanwhile may have freed its key.
             raise _lease_lost(position, attempt)
-        self._failed(name, failures, reason or "nack", outcome)
+        self._failed(
+            name, failures, Cause(reason or "nack", error, counts or final, member), outcome
+        )
 
     def extend(
         self,
@@ -612,7 +632,7 @@ class Dispatcher:
         due_ms = queue.next_event_ms()
         if due_ms is not None and due_ms <= now_ms:
             failures = queue.expire(now_ms, self._env.random.random())
-            self._failed(group.name, failures, "ack timeout", _ignore)
+            self._failed(group.name, failures, Cause("ack timeout"), _ignore)
         if self._deliver(group, now_ms):
             return True
         if group.gate is not None:
@@ -703,7 +723,8 @@ class Dispatcher:
 
         Return True if sending stopped early to give other groups a turn.
         """
-        end = self._committer.end_position if group.letter_bytes < _LETTER_BYTES_MAX else 0
+        is_open = group.letter_bytes < _LETTER_BYTES_MAX and group.name not in self.held
+        end = self._committer.end_position if is_open else 0
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
         taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP
@@ -823,17 +844,19 @@ class Dispatcher:
         proposal.add(runs, settled)
 
     def _failed(
-        self, name: str, failures: Sequence[Failure], reason: str, outcome: Outcome
+        self, name: str, failures: Sequence[Failure], cause: Cause, outcome: Outcome
     ) -> None:
         """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
-        saved = self._groups[name].saved
+        group = self._groups[name]
+        saved, error = group.saved, cause.error if self.failures.is_enabled() else None
+        self.failures.write(name, saved, failures, cause, group.members)
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
             for f in failures
             if f.retry is not None
         ]
         dead = [
-            DeadLetter(name, saved.since_ms, f.position, f.attempt, reason)
+            DeadLetter(name, saved.since_ms, f.position, f.attempt, cause.reason, error)
             for f in failures
             if f.retry is None
         ]

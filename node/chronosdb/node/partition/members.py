@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from chronosdb.wire.messages import Deliver
+from chronosdb.wire.messages import Deliver, WorkerInfo
 
 #: How long a member may keep events in its buffer while another member is idle.
 _RECLAIM_AFTER_MS: Final = 100
@@ -22,6 +22,7 @@ class Member(Protocol):
     cooperative: bool = False
     #: Whether the client has reported a free handler since its last delivery.
     idle: bool = False
+    worker: WorkerInfo | None = None
 
     def capacity(self) -> int:
         """Return how many events the member can accept now."""

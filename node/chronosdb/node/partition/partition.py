@@ -21,6 +21,7 @@ from chronosdb.node.partition.stored.relay_records import Numbered, Serial
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer, RetentionLimits
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.withdrawal import Withdrawals
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.changes import (
@@ -47,7 +48,7 @@ from chronosdb.node.partition.writing.transactions import (
     Transaction,
 )
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.sched import PolicyError, RetryPolicy
+from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
 from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
@@ -128,6 +129,7 @@ class Partition:
             on_corruption=partial(step_down, replication),
         )
         self.committer.on_fired = self.dispatcher.wake
+        self.withdrawals = Withdrawals(env.clock, state, self.committer, self.dispatcher)
         self.trimmer = LogTrimmer(
             env.threads,
             log,
@@ -296,6 +298,8 @@ class Partition:
 
         def reset(error: ChronosError | None) -> None:
             if error is None:
+                if self.dispatcher.has_leases(name):
+                    self.withdrawals.lose_leases(name)
                 self.dispatcher.renew_group(name)
             outcome(error)
 
@@ -358,6 +362,20 @@ class Partition:
             Overloaded: the node is stopping.
         """
         self.committer.submit(ChangeProposal(message_id, due_ms, outcome))
+
+    def hasten(self, name: str, rows: RetryRows, outcome: Outcome) -> None:
+        """Give a group's waiting retries new due times. Raises Overloaded or NotLeader."""
+        saved = self.state.groups[name]
+
+        def written(error: ChronosError | None) -> None:
+            if error is None and self.state.groups.get(name) is saved:
+                self._counters.retried -= len(rows)  # The record has just counted as failures.
+                if (queue := self.dispatcher.queue(name)) is not None:
+                    queue.reschedule(rows)
+                    self.dispatcher.wake()
+            outcome(error)
+
+        self.committer.submit(proposals.retry(name, saved, rows, written))
 
     def cancel_many(
         self, offsets: Sequence[int], due_ms: range, outcome: Callable[[int | ChronosError], None]

@@ -1,4 +1,4 @@
-"""Listing and counting a partition's pending events.
+"""Listing, counting and cancelling a partition's pending events.
 
 Each page reflects the state when it is read, and continues after the previous page's last event. An
 event that stays pending and unchanged throughout appears exactly once. Work is done in steps, so
@@ -15,9 +15,11 @@ from typing import Final
 import numpy as np
 
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.stored.due import Due, joined
+from chronosdb.node.partition.stored.carry import Bools
+from chronosdb.node.partition.stored.due import Due, Int64s, joined
 from chronosdb.node.partition.stored.page import Page as EventPage
 from chronosdb.node.partition.views.slices import PARTS_MAX
+from chronosdb.node.runtime.future import await_callback
 
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
 _STEP: Final = 4096
@@ -75,6 +77,17 @@ async def count(partition: Partition, wanted: Range) -> int:
     return total
 
 
+async def cancel(
+    partition: Partition, wanted: Range, after: tuple[int, int] | None, limit: int, *, dry_run: bool
+) -> tuple[int, tuple[int, int] | None]:
+    """Cancel one `page` of events; return their number, and the next page's cursor."""
+    found = await page(partition, wanted, after, limit)
+    if dry_run or not found.rows.size:
+        return found.rows.size, found.next
+    offsets, due_ms = found.rows.offsets.tolist(), range(wanted.start_ms, wanted.end_ms)
+    return await await_callback(partial(partition.cancel_many, offsets, due_ms)), found.next
+
+
 class _Scan:
     """Reads the pending timers of a time range in order, in a worker thread."""
 
@@ -106,15 +119,18 @@ class _Scan:
 
 async def _with_key(partition: Partition, due: Due, key: bytes | None) -> Due:
     """Filter events by `key`, if one is given."""
-    if key is None:
-        return due
-    mask = np.zeros(due.size, dtype=np.bool_)
+    return due if key is None else due.where(await has_key(partition, due.offsets, key))
+
+
+async def has_key(partition: Partition, offsets: Int64s, key: bytes) -> Bools:
+    """Tell for each of the events at `offsets` whether it has `key`."""
+    mask = np.zeros(len(offsets), dtype=np.bool_)
 
     def compare(first: int, events: EventPage) -> None:
         mask[first:][events.with_key(key)] = True
 
-    await partition.events.visit(due.offsets, compare)
-    return due.where(mask)
+    await partition.events.visit(offsets, compare)
+    return mask
 
 
 def _after(due: Due, after: tuple[int, int]) -> Due:

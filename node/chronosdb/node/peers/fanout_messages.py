@@ -363,6 +363,23 @@ class CheckRuns(m.Call[RunsChecked], frozen=True, array_like=True, tag=290):
     ids: Annotated[list[str], Meta(max_length=1024)]
 
 
+class LetterFound(Message, frozen=True, array_like=True, tag=342):
+    """A dead letter's state, if it is stored, and the id of the event that a retry makes of it."""
+
+    state: str | None
+    retry_id: bytes = b""
+
+
+class FindLetter(m.Call[LetterFound], frozen=True, array_like=True, tag=341):
+    """Ask a partition of a dead-letter topic what became of a letter."""
+
+    level = 2
+
+    topic: Name
+    partition: PartitionId
+    letter_id: bytes
+
+
 class BeginGroup(Message, frozen=True, array_like=True, tag=370):
     """Create a group where it is missing, in the partitions that the receiving node leads."""
 
@@ -410,6 +427,7 @@ _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
     AskQuota,
     CheckRuns,
+    FindLetter,
     ListLastLetters,
     *(PublishOccurrence, ForwardPublish, ForwardTransact, RelayEffects, RetryLetters),
     RescheduleWhere,

@@ -62,6 +62,7 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     reason: Reason
     #: Whether a nack counts towards `max_attempts`. False needs feature level 2.
     counts: bool = True
+    error: m.ErrorTrace | None = None
 
 
 class LeasesLost(Message, frozen=True, array_like=True, tag=243):

@@ -37,6 +37,9 @@ NEEDS = {
     "get_event_by_query": ("read topic", None),
     "cancel_event_by_query": ("change topic", None),
     "reschedule_event_by_query": ("change topic", {"at": "now"}),
+    "get_story": ("read topic", None),
+    "list_group_events": ("read topic", None),
+    "retry_now": ("change topic", {"all": True}),
     "list_events": ("read topic", None),
     "count_events": ("read topic", None),
     "cancel_events": ("change topic", {"key": "k"}),
@@ -73,7 +76,7 @@ async def status_of(api, name):
     path = BY_NAME[name].path.removeprefix(PREFIX).replace(":path", "")
     topic = "absent" if name == "delete_topic" else "t"
     path = path.format(topic=topic, group="g", name="s", message_id="a")
-    path += "?message_id=a" if name.endswith("_by_query") else ""
+    path += "?message_id=a" if name.endswith(("_by_query", "_story")) else ""
     return (await api.send(BY_NAME[name].method, path, json=NEEDS[name][1])).status_code
 
 

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final
 
 from chronosdb.node.api.access import Action
@@ -17,7 +16,7 @@ from chronosdb.node.partition.stored.page import fitting
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.peers.stateless_messages import RescheduledWhere, RescheduleWhere
-from chronosdb.node.runtime.future import Future, await_callback
+from chronosdb.node.runtime.future import Future
 from chronosdb.wire import BatchBuilder, EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument
@@ -114,12 +113,11 @@ async def _count(leader: Partition, request: m.CountPending) -> m.Counted:
 
 
 async def _cancel(leader: Partition, request: m.CancelWhere) -> m.CancelledWhere:
-    page = await _select(leader, request)
-    count = page.rows.size
-    if count and not request.dry_run:
-        offsets, due_ms = page.rows.offsets.tolist(), range(request.start_ms, request.end_ms)
-        count = await await_callback(partial(leader.cancel_many, offsets, due_ms))
-    return m.CancelledWhere(NO_REQUEST, count, page.next)
+    wanted = pending.Range(request.start_ms, request.end_ms, request.key)
+    done = await pending.cancel(
+        leader, wanted, request.after, request.limit, dry_run=request.dry_run
+    )
+    return m.CancelledWhere(NO_REQUEST, *done)
 
 
 async def _reschedule(leader: Partition, request: RescheduleWhere) -> RescheduledWhere:
@@ -137,9 +135,7 @@ async def _reschedule(leader: Partition, request: RescheduleWhere) -> Reschedule
     return RescheduledWhere(outcomes.count("rescheduled"), len(errors), page.next)
 
 
-async def _select(
-    leader: Partition, request: m.ListPending | m.CancelWhere | RescheduleWhere
-) -> Page:
+async def _select(leader: Partition, request: m.ListPending | RescheduleWhere) -> Page:
     wanted = pending.Range(request.start_ms, request.end_ms, request.key)
     return await pending.page(leader, wanted, request.after, request.limit)
 

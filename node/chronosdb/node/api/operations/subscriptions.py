@@ -15,6 +15,7 @@ from chronosdb.node.api.resources import (
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.runs import decode_runs, encode_runs
 from chronosdb.node.runtime.future import Future
+from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict
@@ -139,6 +140,7 @@ class SubscriptionOperations(BaseSession):
         reason: str = "",
         final: bool = False,
         counts: bool = True,
+        error: m.ErrorTrace | None = None,
         done: Done[None],
     ) -> None:
         """Reject a delivery, to be retried after `delay_ms` (default: the topic's backoff).
@@ -157,6 +159,7 @@ class SubscriptionOperations(BaseSession):
             outcome=done,
             final=final,
             counts=counts,
+            error=error,
         )
 
     @operation(Action.CONSUME, _joined_group, m.Extend)
@@ -214,6 +217,12 @@ class SubscriptionOperations(BaseSession):
         if (member := self._subscriptions.get(subscription)) is not None:
             member.idle = True
             member.wake()
+
+    @operation(Action.CONSUME, on_session, m.Buffered)
+    def report_buffered(self, subscription: int, serial: int, runs: memoryview) -> None:
+        """Take a subscription's answer to `Inquire`. Do nothing if it has ended."""
+        if (member := self._subscriptions.get(subscription)) is not None:
+            member.answer(serial, RunSet(decode_runs(runs)))
 
     @operation(Action.CONSUME, on_session, m.Credit)
     def grant_credits(self, subscription: int, credits: int, nbytes: int = 0) -> None:  # noqa: A002

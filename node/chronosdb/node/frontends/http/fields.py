@@ -14,7 +14,12 @@ from chronosdb.wire.messages.events import STATES
 CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "state": STATES,
     "NodeState.state": ("alive", "fenced", "draining", "lost", "left"),
-    "outcome": ("cancelled", "rescheduled"),
+    "outcome": ("cancelled", "partly_cancelled", "rescheduled"),
+    "GroupOutcome.state": (
+        *("waiting", "running", "retrying", "acked", "expired", "withdrawn", "dead"),
+        *("skipped", "finished"),
+    ),
+    "letter_state": ("listed", "redriven", "purged"),
     "mode": (*MODES, "kafka"),
     "severity": ("critical", "warning"),
     "overlap": ("allow", "skip"),
@@ -134,6 +139,28 @@ _CONTROLS: Final = {
     "pause_reason": "Why the group is paused; may be empty.",
     "paused_ms": "When the group was paused, in epoch ms; null if it is not.",
 }
+_STORIES: Final = {
+    "counts": "Whether the attempt counts towards `max_attempts`.",
+    "error_place": "Where the exception was raised; may be empty.",
+    "error_type": "The exception's type; may be empty.",
+    "failed_ts": "When the attempt failed, in epoch ms.",
+    "failures": "The last ten failed attempts, oldest first.",
+    "FailedAttempt.reason": "Why the attempt failed.",
+    "GroupEvent.outcome": "What the group is doing with the event.",
+    "GroupOutcome.attempt": "The running attempt, or the next one of a retry; otherwise 0.",
+    "GroupOutcome.next_ts": "When the retry is due, in epoch ms.",
+    "GroupOutcome.state": "What became of the event in this group.",
+    "host": "The member's host; may be empty.",
+    "letter_id": "The id of the event's dead letter.",
+    "letter_state": "What became of the dead letter; null if unknown.",
+    "pid": "The member's process id; 0 if unknown.",
+    "queued": "Whether to withdraw due events too, from the groups that have not started them.",
+    "RetrySelection.ids": "The ids of the events.",
+    "Story.groups": "The outcome in each group; empty unless the event has fired.",
+    "traceback": "The exception's traceback, without its middle if over 8,192 characters.",
+    "withdrawn": "Whether no group receives the event, including those that are created later.",
+    "worker": "The member that has or had the event, if known.",
+}
 _SCHEDULES: Final = {
     "catch_up": 'The missed occurrences to publish: "all", "latest", "none" or a maximum age.',
     "cron": "The cron expression.",
@@ -251,5 +278,13 @@ _ERRORS: Final = {
     "type": 'Always "about:blank".',
 }
 DESCRIPTIONS: Final = (
-    _EVENTS | _SELECTIONS | _CONSUMING | _CONTROLS | _SCHEDULES | _CLUSTER | _STATISTICS | _ERRORS
+    _EVENTS
+    | _SELECTIONS
+    | _CONSUMING
+    | _CONTROLS
+    | _STORIES
+    | _SCHEDULES
+    | _CLUSTER
+    | _STATISTICS
+    | _ERRORS
 )

@@ -228,7 +228,7 @@ def event_fields(
     }
 
 
-def column_fields(page: m.PendingPage | m.DeadLettersPage | m.Deliver, i: int) -> dict[str, Any]:
+def column_fields(page: m.PendingPage | m.GroupEventsPage | m.Deliver, i: int) -> dict[str, Any]:
     """Return the fields of an `Event` that a message holds beside its batch."""
     return {"offset": page.offsets.cast("q")[i], "published_ts": page.published.cast("q")[i]}
 

@@ -80,7 +80,11 @@ def _document_fields(owner: str, schema: dict[str, Any]) -> None:
             del field["default"]
             if not is_input:  # A response has all its fields.
                 schema.setdefault("required", []).append(name)
-        if not is_input and (choices := CHOICES.get(f"{owner}.{name}", CHOICES.get(name))):
+        if (
+            not is_input
+            and "$ref" not in field
+            and (choices := CHOICES.get(f"{owner}.{name}", CHOICES.get(name)))
+        ):
             next(one for one in options if one["type"] == "string")["enum"] = list(choices)
         if field.get("type") == "object":  # Generators would take it for an empty object.
             field.setdefault("additionalProperties", True)
@@ -97,7 +101,7 @@ def _operation(endpoint: Endpoint, schemas: _Schemas) -> dict[str, Any]:
     summary, _, description = (inspect.getdoc(endpoint.handler) or "").partition("\n\n")
     success: dict[str, Any] = {"204": {"description": "Success."}}
     if endpoint.result is not NoneType:
-        content = schemas.content(_object_type(endpoint.result))
+        content = schemas.content(object_type(endpoint.result))
         success = {"200": {"description": "Success.", **content}}
     failure = {"description": "An error.", **schemas.content(ProblemDetails, PROBLEM_JSON)}
     parameters: list[dict[str, Any]] = []
@@ -133,14 +137,14 @@ def _query_parameter(field: msgspec.structs.FieldInfo, schemas: _Schemas) -> dic
 
 
 @cache
-def _object_type(kind: Any) -> Any:
+def object_type(kind: Any) -> Any:
     """Return the type that describes a value of type `kind` after `with_objects`."""
     origin: Any = get_origin(kind)
     if origin in {list, dict, UnionType}:
-        arguments = tuple(map(_object_type, get_args(kind)))
+        arguments = tuple(map(object_type, get_args(kind)))
         return reduce(or_, arguments) if origin is UnionType else origin[arguments]
     if isinstance(kind, type) and issubclass(kind, msgspec.Struct) and not issubclass(kind, Output):
         types = {field.name: field.type for field in msgspec.structs.fields(kind)}
-        fields = [(name, _object_type(types[name])) for name in public_fields(kind)]
+        fields = [(name, object_type(types[name])) for name in public_fields(kind)]
         return msgspec.defstruct(kind.__name__, fields, namespace={"__doc__": kind.__doc__})
     return kind

@@ -15,7 +15,7 @@ from chronosdb.node.api.operation import OPERATIONS
 from chronosdb.node.api.service import Service, Session
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import AuthError, ChronosError, ProtocolError
+from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, ProtocolError
 from chronosdb.wire.limits import PROTOCOL_VERSION
 
 #: Leader changes are announced for at most this many topics per connection. For other topics the
@@ -143,10 +143,13 @@ class Requests:
             self._send(m.LeadersChanged(topic))
 
     async def _notify(self, message: m.Message) -> None:
-        """Handle a client's handshake, or its flow control or end of a replay."""
+        """Handle a client's handshake, its answer to an inquiry, or a replay's credit or end."""
         match message:
             case m.ReplayCredit():
                 await self.session.grant_replay_credit(message.stream, message.credit)
+            case m.Buffered():
+                with suppress(InvalidArgument):  # The inquiry times out instead.
+                    self.session.report_buffered(message.subscription, message.serial, message.runs)
             case m.ReplayEnd():
                 await self.session.end_replay(message.stream)
             case m.Hello():

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from itertools import islice
 from typing import Final, TypeVar
 
 import numpy as np
@@ -11,6 +12,7 @@ import trio
 from chronosdb.node.partition.index.lookup import Lookup
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.due import Due, Int64s
+from chronosdb.node.partition.stored.firing import Firing, search
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, Slice
 from chronosdb.node.partition.stored.records import Run
@@ -106,6 +108,22 @@ class Fetcher:
             return cached
         [page] = await self.pages(np.array([offset], np.int64))
         return Slice(page, 0, 1)
+
+    async def firing(self, offset: int, end: int) -> Firing | None:
+        """Find where an event fired, below position `end`. Return None if that record is deleted."""
+        stored, row, _ = await self.one(offset)
+        moved_ms = self._state.timers.due_of(offset)
+        steps = search(
+            self._state.index.log,
+            offset,
+            due_ms=stored.batch.due[row] if moved_ms is None else moved_ms,
+            published_ms=stored.published_at(row),
+            end=end,
+        )
+        while done := await self.in_thread(lambda: list(islice(steps, 1))):
+            if done[0] is not None:
+                return done[0]
+        return None
 
     async def visit(self, offsets: Int64s, visitor: Callable[[int, Page], None]) -> None:
         """Read the events at `offsets`, calling `visitor(start index, batch)` for each batch."""

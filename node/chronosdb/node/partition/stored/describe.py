@@ -16,7 +16,8 @@ from chronosdb.wire.effects import Verb
 
 def describe(record: Record) -> dict[str, Any]:
     """Describe a record's kind and contents as a JSON-compatible dict."""
-    details = _describe_events(record) or _describe_control(record) or _describe_atomic(record)
+    kinds = _describe_events, _describe_control, _describe_outcome, _describe_atomic
+    details = next(filter(None, (kind(record) for kind in kinds)), None)
     return details or {"kind": f"unknown ({record.kind})"}
 
 
@@ -68,6 +69,22 @@ def _describe_control(record: Record) -> dict[str, Any] | None:
         case Kind.EPOCH:
             return {"kind": "epoch", "node_id": records.read_epoch(record).node_id}
     return {"kind": "seal"} if record.kind == Kind.SEAL else None
+
+
+def _describe_outcome(record: Record) -> dict[str, Any] | None:
+    match record.kind:
+        case Kind.WITHDRAW:
+            return {"kind": "withdraw", "runs": records.unpack_runs(record.body)}
+        case Kind.FAILURE:
+            note = records.read_failure(record)
+            return {
+                "kind": "failure",
+                **asdict(note),
+                "runs": records.unpack_runs(note.runs),
+                "error": note.error and asdict(note.error),
+                "worker": note.worker and asdict(note.worker),
+            }
+    return None
 
 
 def _describe_atomic(record: Record) -> dict[str, Any] | None:

@@ -20,6 +20,8 @@ RECEIPT  14   msgpack [token, result]: a request was carried out
 ENQUEUE  15   effects for other partitions, see relay_records.py
 RECEIVED 16   the last effects applied from other partitions
 RELAYED  17   the last effects that another partition has confirmed
+WITHDRAW 18   i64 (start, stop) position pairs: no group receives them, present or future
+FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker]
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -43,6 +45,7 @@ from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.sched import RETRY_ROW, RetryRows
 from chronosdb.wal import SEAL_KIND, Draft, Record
 from chronosdb.wire import EventBatch
+from chronosdb.wire.messages import ErrorTrace, WorkerInfo
 
 #: Half-open range of positions.
 Run = tuple[int, int]
@@ -70,6 +73,8 @@ class Kind(IntEnum):
     ENQUEUE = 15
     RECEIVED = 16
     RELAYED = 17
+    WITHDRAW = 18
+    FAILURE = 19
     SEAL = SEAL_KIND
 
 
@@ -80,6 +85,7 @@ class SettleReason(IntEnum):
     DEAD_LETTERED = 1
     EXPIRED = 2
     PURGED = 3
+    WITHDRAWN = 4
 
 
 class RetryRow(NamedTuple):
@@ -101,8 +107,19 @@ class Settle(msgspec.Struct, frozen=True, array_like=True):
     @property
     def pairs(self) -> list[Run]:
         """The events that the group is done with, as [start, stop) ranges in delivery order."""
-        flat = memoryview(self.runs).cast("q").tolist()
-        return list(zip(flat[0::2], flat[1::2], strict=True))
+        return unpack_runs(self.runs)
+
+
+class FailureNote(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a FAILURE record: why an attempt at some events failed, and on which member."""
+
+    group: str
+    runs: bytes
+    attempt: int
+    reason: str
+    counts: bool
+    error: ErrorTrace | None
+    worker: WorkerInfo | None
 
 
 class Retries(msgspec.Struct, frozen=True, array_like=True):
@@ -166,6 +183,7 @@ class Receipt(msgspec.Struct, frozen=True, array_like=True):
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode_settle = msgspec.msgpack.Decoder(Settle).decode
+_decode_failure = msgspec.msgpack.Decoder(FailureNote).decode
 _decode_retries = msgspec.msgpack.Decoder(Retries).decode
 _decode_group = msgspec.msgpack.Decoder(Group).decode
 _decode_groups = msgspec.msgpack.Decoder(list[GroupSnapshot]).decode
@@ -198,8 +216,17 @@ def move(due: Due, ts_ms: int, epoch: int) -> Draft:
 
 def settle(group: str, reason: SettleReason, runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
     """Build a SETTLE record, which lists events that a consumer group is done with."""
-    packed = array("q", chain.from_iterable(runs)).tobytes()
-    return _draft(Kind.SETTLE, Settle(group, reason, packed), ts_ms, epoch)
+    return _draft(Kind.SETTLE, Settle(group, reason, pack_runs(runs)), ts_ms, epoch)
+
+
+def withdraw(runs: Iterable[Run], ts_ms: int, epoch: int) -> Draft:
+    """Build a WITHDRAW record."""
+    return Draft(kind=Kind.WITHDRAW, ts_ms=ts_ms, body=(pack_runs(runs),), epoch=epoch)
+
+
+def failure(note: FailureNote, ts_ms: int, epoch: int) -> Draft:
+    """Build a FAILURE record."""
+    return _draft(Kind.FAILURE, note, ts_ms, epoch)
 
 
 def retry(group: str, rows: Sequence[RetryRow] | RetryRows, ts_ms: int, epoch: int) -> Draft:
@@ -316,6 +343,11 @@ def read_settle(record: Record) -> Settle:
     return _decode_settle(record.body)
 
 
+def read_failure(record: Record) -> FailureNote:
+    """Decode a FAILURE record."""
+    return _decode_failure(record.body)
+
+
 def read_retries(record: Record) -> Retries:
     """Decode a RETRY record."""
     return _decode_retries(record.body)
@@ -334,6 +366,17 @@ def read_groups(record: Record) -> list[GroupSnapshot]:
 def read_epoch(record: Record) -> Epoch:
     """Decode an EPOCH record."""
     return _decode_epoch(record.body)
+
+
+def pack_runs(runs: Iterable[Run]) -> bytes:
+    """Encode ranges of positions as i64 pairs."""
+    return array("q", chain.from_iterable(runs)).tobytes()
+
+
+def unpack_runs(raw: bytes | memoryview) -> list[Run]:
+    """Decode the result of `pack_runs`."""
+    flat = memoryview(raw).cast("q").tolist()
+    return list(zip(flat[0::2], flat[1::2], strict=True))
 
 
 def _pack(column: Int64s) -> bytes:

@@ -30,6 +30,7 @@ from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.outbox import Outbox
+from chronosdb.node.partition.views.outcomes import Outcomes
 from chronosdb.node.partition.views.receipts import Receipts
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -46,6 +47,7 @@ _GROUPS: Final = b"group:"
 _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
+_OUTCOMES: Final = b"outcome:"
 _EVENT_KINDS: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
 #: Looking up an enum member is slow before Python 3.12.
@@ -69,6 +71,8 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     epoch_starts: list[EpochStart]
     #: The log's own files need not be durable up to `applied_lsn`.
     durable_lsn: int = 0
+    #: See `Outcomes.known_from`. None in a checkpoint of 0.2.0 or earlier.
+    outcomes_from: int | None = None
 
 
 _decode_meta: Final = msgspec.msgpack.Decoder(_Meta).decode
@@ -143,6 +147,7 @@ class PartitionState:
         self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve, self._is_stored)
         self.receipts = Receipts(store.namespaced(_RECEIPTS))
         self.outbox = Outbox()
+        self.outcomes = Outcomes(store.namespaced(_OUTCOMES))
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.index = EventIndex(log)
         self._dedup_expiry = DedupExpiry(log, self.receipts)
@@ -219,12 +224,15 @@ class PartitionState:
                 if (group := self.groups.get(body.group)) is not None:
                     for start, stop in body.pairs:
                         group.settle(start, stop)
+                if body.reason:
+                    first = self.first_position
+                    self.outcomes.mark(body.group, body.pairs, body.reason, record.lsn, first)
             case Kind.RETRY:
                 retries = records.read_retries(record)
                 if (group := self.groups.get(retries.group)) is not None:
                     group.retry(retries.packed)
             case Kind.GROUP:
-                self._apply_group(records.read_group(record), record.ts_ms)
+                self._apply_group(records.read_group(record), record)
             case Kind.GROUPS:
                 self._restore_groups(records.read_groups(record))
                 self.rewritten_lsn = record.next_lsn
@@ -250,18 +258,23 @@ class PartitionState:
                 self.receipts.add(receipt.token, receipt.result)
             case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED:
                 self.outbox.apply(record)
+            case Kind.WITHDRAW:
+                self.outcomes.withdraw(record)
+            case Kind.FAILURE:
+                self.outcomes.fail(record, self.first_position)
             case Kind.EPOCH | Kind.SEAL:
                 pass
             case _:
                 raise UnknownRecord(record)
 
-    def _apply_group(self, body: records.Group, ts_ms: int) -> None:
+    def _apply_group(self, body: records.Group, record: Record) -> None:
+        self.outcomes.begin_group(body, record.lsn)
         if body.start == records.ENDED:
             self._ended.add(body.group)
             self.groups.pop(body.group, None)
         else:
             self.groups[body.group] = GroupState(
-                Cursor(body.start), since_ms=ts_ms, metadata=body.metadata
+                Cursor(body.start), since_ms=record.ts_ms, metadata=body.metadata
             )
 
     def _apply_carry(self, carry: Carry) -> None:
@@ -391,7 +404,9 @@ class PartitionState:
             self.rewritten_lsn,
             list(self.epochs.epoch_starts),
             min(self.applied_lsn, self._log.flushed_lsn),
+            self.outcomes.known_from,
         )
+        first = self._log.segments()[0].start.position
         counts, spent = self.timers.counts.begin_checkpoint(self.applied_lsn, self.timers.pending)
         puts = chain(
             self.dedup.begin_checkpoint(reached.offset, window.lsn),
@@ -399,6 +414,7 @@ class PartitionState:
             _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
             _prefixed(_TIMERS, counts),
             _prefixed(_CARRIED, self.carried.begin_checkpoint()),
+            _prefixed(_OUTCOMES, self.outcomes.begin_checkpoint(first)),
             self._saved_groups(),
             self.outbox.begin_checkpoint(_OUTBOX_KEY),
             [(_AGE_KEY, self.age.to_bytes())],
@@ -406,6 +422,7 @@ class PartitionState:
         )
         ranges = self.timers.stale_rows(), self.timers.ended_rows(self.dedup.lowest_retained)
         stale = [(_TIMERS + low, _TIMERS + high) for low, high in ranges]
+        stale += [(_OUTCOMES + a, _OUTCOMES + b) for a, b in self.outcomes.stale_rows(first)]
         ended = [_GROUPS + name.encode() for name in self._ended - self.groups.keys()]
         self._ended.clear()
         return Checkpoint(
@@ -427,6 +444,7 @@ class PartitionState:
         self.timers.end_checkpoint()
         self.timers.counts.end_checkpoint()
         self.carried.end_checkpoint()
+        self.outcomes.end_checkpoint()
         self.saved_lsn = checkpoint.applied_lsn
         self._log.release_files()
 
@@ -464,6 +482,10 @@ class PartitionState:
         for key, raw in self._store.scan(_GROUPS, _GROUPS[:-1] + b";"):
             saved = _decode_group(raw)
             self.groups[key[len(_GROUPS) :].decode()] = GroupState.of(saved)
+        if meta.outcomes_from is None:
+            self.outcomes.begin_at(self._log.next_position, meta.applied_lsn, self.groups)
+        else:
+            self.outcomes.load(meta.outcomes_from)
         self.dedup.load()  # Last, because `_reset` does not undo it.
         return True
 
@@ -476,6 +498,7 @@ class PartitionState:
         self.timers.begin_rebuild()
         self.dedup.endings.clear()
         self.carried.clear()
+        self.outcomes.clear()
         self.groups.clear()
         self.outbox = Outbox()
         self._ended.clear()

@@ -299,6 +299,37 @@ def retry(
     return WriteProposal(draft, outcome, _OVERHEAD + 20 * len(rows))
 
 
+def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
+    """Build a write request that explains a failed delivery. It is dropped under overload."""
+
+    def draft(staging: Staging) -> Draft | None:
+        if not staging.is_current(note.group, state):
+            return None
+        return records.failure(note, staging.now_ms, staging.epoch)
+
+    text = len(note.reason) + (len(note.error.traceback) if note.error else 0)
+    return WriteProposal(draft, lambda _: None, 4 * _OVERHEAD + len(note.runs) + text, True)
+
+
+def withdraw(
+    everywhere: RunSet, by_group: Sequence[tuple[str, GroupState, RunSet]], outcome: Outcome
+) -> WriteProposal:
+    """Build a write request that withdraws positions from all groups, and from each one given."""
+
+    def draft(staging: Staging) -> Draft | None:
+        when = staging.now_ms, staging.epoch
+        parts = [records.withdraw(everywhere, *when)] if everywhere else []
+        parts += [
+            records.settle(name, SettleReason.WITHDRAWN, runs, *when)
+            for name, state, runs in by_group
+            if staging.is_current(name, state)
+        ]
+        return records.atomic(parts) if parts else None
+
+    nbytes = sum(4 * _OVERHEAD + 16 * len(runs) for _, _, runs in by_group)
+    return WriteProposal(draft, outcome, _OVERHEAD + 16 * len(everywhere) + nbytes)
+
+
 def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
     """Build a write request that creates a consumer group, unless it already exists.
 

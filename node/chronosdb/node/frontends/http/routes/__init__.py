@@ -12,6 +12,7 @@ from chronosdb.node.frontends.http.routes import (
     publishing,
     replay,
     schedules,
+    stories,
     timeline,
     topics,
 )
@@ -24,6 +25,7 @@ _MODULES: Final = (
     replay,
     consuming,
     groups,
+    stories,
     dead_letters,
     schedules,
     cluster,

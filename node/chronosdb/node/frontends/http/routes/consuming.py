@@ -40,7 +40,9 @@ from chronosdb.wire.errors import (
     InvalidArgument,
     LeaseLost,
 )
+from chronosdb.wire.messages import ErrorTrace
 from chronosdb.wire.text import quoted
+from chronosdb.wire.traces import bounded_reason, bounded_trace
 
 routes: Final = Routes("Consuming")
 
@@ -85,12 +87,16 @@ class Nack(Receipts):
     """Failed deliveries. `delay` replaces the topic's backoff; `dead_letter` ends the retries.
 
     If `counts` is false, the attempt does not count towards the topic's `max_attempts`.
+    Failures are grouped by `error_type` and `error_place`. A long `traceback` loses its middle.
     """
 
     delay: Duration | None = None
     reason: str = ""
     dead_letter: bool = False
     counts: bool = True
+    error_type: str = ""
+    error_place: str = ""
+    traceback: str = ""
 
     def __post_init__(self) -> None:
         if self.dead_letter and not self.counts:
@@ -139,8 +145,11 @@ async def nack(call: Call, topic: Name, group: Name, body: Nack) -> None:
     """Report failed deliveries, so that the events are retried or become dead letters."""
     ms = None if body.delay is None else span_ms("delay", body.delay, limits.MAX_DELAY_MS)
     verdict: Verdict = "dead_letter" if body.dead_letter else "nack"
-    reason = body.reason[: limits.MAX_REASON_CHARS]
-    await _settle(call, topic, group, body, verdict, ms=ms, reason=reason, counts=body.counts)
+    trace = bounded_trace(body.error_type, body.error_place, body.traceback)
+    reason, error = bounded_reason(body.reason, trace)
+    await _settle(
+        call, topic, group, body, verdict, ms=ms, reason=reason, counts=body.counts, error=error
+    )
 
 
 @routes.post(GROUP + "/extend")
@@ -160,6 +169,7 @@ async def _settle(
     ms: int | None = None,
     reason: str = "",
     counts: bool = True,
+    error: ErrorTrace | None = None,
 ) -> None:
     call.require(Action.CONSUME, topic, group)
     leases = defaultdict[int, dict[Lease, str]](dict)
@@ -170,7 +180,7 @@ async def _settle(
 
     async def settle(index: int) -> None:
         request = SettleLeases(
-            topic, group, index, list(leases[index]), verdict, ms, reason, counts
+            topic, group, index, list(leases[index]), verdict, ms, reason, counts, error
         )
         ended = await call.retry(call.session.settle_leases, request)
         lost.extend(leases[index][lease] for lease in ended)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.frontends.http.call import Call, each
@@ -54,6 +54,18 @@ class TargetLookup(Lookup, kw_only=True):
     message_id: MessageId
 
 
+class Cancellation(Keyed):
+    """The event's key, if known. `queued` also withdraws a due event that no handler has started."""
+
+    queued: bool = False
+
+
+class TargetCancellation(Cancellation, kw_only=True):
+    """An event's id, its key if known, and whether to withdraw it if it is queued."""
+
+    message_id: MessageId
+
+
 class NewTime(Input):
     """The new due time, as one of `at` and `after`."""
 
@@ -62,7 +74,7 @@ class NewTime(Input):
 
 
 class Changed(Output):
-    """The durable outcome: "cancelled" or "rescheduled"."""
+    """The durable outcome: "cancelled", "rescheduled", or "partly_cancelled" if a group had started."""
 
     message_id: str
     outcome: str
@@ -71,24 +83,16 @@ class Changed(Output):
 @routes.get(_EVENT)
 async def get_event(call: Call, topic: Name, message_id: MessageId, query: Lookup) -> Event:
     """Get an event and its state."""
-    partitions = await call.partitions(Action.READ, topic)
-    found = await _find(call, topic, partitions, message_id, query.raw_key())
-    if not found:
-        raise _unknown(topic, message_id)
-    partition, reply = found[0]
-    return Event(
-        **event_fields(EventBatch(reply.batch), 0, query.max_payload),
-        state=reply.state,
-        partition=partition,
-        offset=reply.offset,
-        published_ts=reply.published_ms,
-    )
+    partition, _, reply = await find_one(call, topic, message_id, query.raw_key())
+    return Event(**reply_fields(topic, message_id, partition, reply, query.max_payload))
 
 
 @routes.delete(_EVENT)
-async def cancel_event(call: Call, topic: Name, message_id: MessageId, query: Keyed) -> Changed:
-    """Cancel a pending event. The status is 409 if it has already fired."""
-    return await _change(call, topic, message_id, query.raw_key(), None)
+async def cancel_event(
+    call: Call, topic: Name, message_id: MessageId, query: Cancellation
+) -> Changed:
+    """Cancel a pending event, or withdraw a `queued` one. The status is 409 if it is too late."""
+    return await _change(call, topic, message_id, query.raw_key(), None, queued=query.queued)
 
 
 @routes.patch(_EVENT)
@@ -107,7 +111,7 @@ async def get_event_by_query(call: Call, topic: Name, query: TargetLookup) -> Ev
 
 
 @routes.delete(_EVENT_BY_QUERY)
-async def cancel_event_by_query(call: Call, topic: Name, query: Target) -> Changed:
+async def cancel_event_by_query(call: Call, topic: Name, query: TargetCancellation) -> Changed:
     """Cancel a pending event. Any id is safe in the query."""
     return await cancel_event(call, topic, query.message_id, query)
 
@@ -125,6 +129,30 @@ def new_due_ms(at: Time | None, after: Duration | None, now_ms: int) -> int | No
     if at is None and after is None:
         raise InvalidArgument('give the new time as at or after; "at": "now" fires immediately')
     return due_ms(at, after, now_ms)
+
+
+async def find_one(
+    call: Call, topic: str, message_id: str, key: bytes | None
+) -> tuple[int, int, m.GetReply]:
+    """Return an event's partition, the topic's partition count, and the event. Raises NotFound."""
+    partitions = await call.partitions(Action.READ, topic)
+    if not (found := await _find(call, topic, partitions, message_id, key)):
+        raise _unknown(topic, message_id)
+    return found[0][0], len(partitions), found[0][1]
+
+
+def reply_fields(
+    topic: str, message_id: str, partition: int, reply: m.GetReply, max_payload: int
+) -> dict[str, Any]:
+    """Return the fields of the `Event` that a lookup found. Raises NotFound."""
+    if not reply.state:
+        raise _unknown(topic, message_id)
+    return event_fields(EventBatch(reply.batch), 0, max_payload) | {
+        "state": reply.state,
+        "partition": partition,
+        "offset": reply.offset,
+        "published_ts": reply.published_ms,
+    }
 
 
 async def _find(
@@ -146,7 +174,13 @@ async def _find(
 
 
 async def _change(
-    call: Call, topic: str, message_id: str, key: bytes | None, due: int | None
+    call: Call,
+    topic: str,
+    message_id: str,
+    key: bytes | None,
+    due: int | None,
+    *,
+    queued: bool = False,
 ) -> Changed:
     session, raw_id = call.session, check_message_id(message_id)
     partitions = await call.partitions(Action.CHANGE, topic)
@@ -155,13 +189,15 @@ async def _change(
         targets = [p for p, _ in await _find(call, topic, partitions, message_id, key)]
     else:
         targets = IdSearch(key, raw_id, count).unverified
-    change = session.cancel if due is None else partial(session.reschedule, due_ms=due)
+    cancel = session.withdraw if queued else session.cancel
+    change = cancel if due is None else partial(session.reschedule, due_ms=due)
     outcomes = await each(targets, lambda p: call.retry(change, topic, p, raw_id, partitions=count))
     outcome = min(outcomes, key=OUTCOMES.index, default="not_found")
     if outcome == "not_found":
         raise _unknown(topic, message_id)
-    if outcome != ("cancelled" if due is None else "rescheduled"):
-        reason = "was cancelled" if outcome == "cancelled" else "has already fired"
+    if outcome not in ({"cancelled", "partly_cancelled"} if due is None else {"rescheduled"}):
+        too_late = "has already been started" if queued else "has already fired"
+        reason = "was cancelled" if outcome == "cancelled" else too_late
         raise Conflict(f"event {quoted(message_id)} {reason}", details={"outcome": outcome})
     return Changed(message_id, outcome)
 

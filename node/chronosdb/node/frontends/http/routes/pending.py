@@ -36,10 +36,12 @@ from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.pending import Place
+from chronosdb.wire.messages.stories import WithdrawPlace
 
 routes: Final = Routes("Events")
 
 _LISTING: Final = Listing[Place](Place)
+_WITHDRAWING: Final = Listing[WithdrawPlace](WithdrawPlace)
 _MOVES_PER_PAGE: Final = 256
 
 
@@ -62,6 +64,12 @@ class Selection(TimeRange):
     def __post_init__(self) -> None:
         if not (self.all or self.dry_run) and {self.start, self.end, self.raw_key()} == {None}:
             raise InvalidArgument('give start, end or key, or "all": true for every pending event')
+
+
+class BulkCancellation(Selection):
+    """A selection of pending events. `queued` adds the due ones that no handler has started."""
+
+    queued: bool = False
 
 
 class Move(Selection):
@@ -121,8 +129,12 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
 
 
 @routes.post("/topics/{topic}/cancel")
-async def cancel_events(call: Call, topic: Name, body: Selection) -> Affected:
+async def cancel_events(call: Call, topic: Name, body: BulkCancellation) -> Affected:
     """Cancel the matching pending events. With `dry_run`, only count them."""
+    return await _cancel(call, topic, body, queued=body.queued)
+
+
+async def _cancel(call: Call, topic: str, body: Selection, *, queued: bool) -> Affected:
     partitions, result = await call.partitions(Action.CHANGE, topic), Affected()
     options = _where(call, body) | {"limit": limits.MAX_PAGE_ROWS, "dry_run": body.dry_run}
 
@@ -131,7 +143,15 @@ async def cancel_events(call: Call, topic: Name, body: Selection) -> Affected:
         result.count += done.count
         return done.next
 
-    result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
+    async def withdraw(partition: int, after: WithdrawPlace | None) -> WithdrawPlace | None:
+        done = await call.session.withdraw_where(topic, partition, **options, after=after)
+        result.count += done.count
+        return done.next
+
+    if queued:
+        result.stop_at(await _WITHDRAWING.walk(call, partitions, withdraw, body.cursor))
+    else:
+        result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
     return result
 
 
@@ -144,7 +164,7 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     due = new_due_ms(body.at, body.after, now_ms := call.now_ms())
     target, (start, end) = now_ms if due is None else due, body.bounds(now_ms)
     if body.dry_run:
-        return Moved(**asdict(await cancel_events(call, topic, body)), schedule_ts=target)
+        return Moved(**asdict(await _cancel(call, topic, body, queued=False)), schedule_ts=target)
     partitions, result = await call.partitions(Action.CHANGE, topic), Moved(schedule_ts=target)
 
     async def move(partition: int, after: Place | None) -> Place | None:

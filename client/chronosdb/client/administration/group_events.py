@@ -1,0 +1,61 @@
+"""Listing the events that a group is running or will retry, and making retries due."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterable
+from uuid import UUID
+
+from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.results import GroupEvent, page_events
+from chronosdb.wire import messages as m
+from chronosdb.wire.checked_column import checked_column
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.event import MessageId, check_message_id
+from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
+from chronosdb.wire.messages.stories import MAX_GROUP_EVENTS
+from chronosdb.wire.text import quoted
+
+
+async def group_events(
+    cluster: Cluster, topic: str, group: str, partitions: int, state: str | None
+) -> AsyncIterator[GroupEvent]:
+    """Yield a group's events in `state`, one partition after another."""
+    if state not in {None, "running", "retrying"}:
+        raise InvalidArgument(f'state must be "running" or "retrying", not {quoted(state)}')
+    for index in range(partitions):
+        position: int | None = 0
+        while position is not None:
+            page = await cluster.call(
+                m.ListGroupEvents(0, topic, index, group, state, position, MAX_GROUP_EVENTS)
+            )
+            events = page_events("fired", index, page)
+            positions = checked_column("positions", page.positions, len(events))
+            for row in zip(events, positions, page.outcomes, strict=True):
+                yield GroupEvent(*row)
+            position = page.next
+
+
+async def retry_now(
+    cluster: Cluster, topic: str, group: str, partitions: int, ids: Iterable[MessageId] | None
+) -> int:
+    """Make a group's waiting retries due, all or those of `ids`, and return their number."""
+    if isinstance(ids, str | bytes | UUID):
+        raise TypeError("ids must be a list of ids, not one id")
+    requests = [m.RetryNow(0, topic, index, group, None, 0) for index in range(partitions)]
+    if ids is not None:
+        raw = list(dict.fromkeys(map(check_message_id, ids)))
+        requests = [
+            m.RetryNow(0, topic, index, group, raw[at : at + MAX_RETRY_IDS], 0)
+            for at in range(0, len(raw), MAX_RETRY_IDS)
+            for index in range(partitions)
+        ]
+    total = 0
+    while requests:
+        replies = await cluster.call_each(requests)
+        total += sum(reply.count for reply in replies)
+        requests = [
+            m.RetryNow(0, topic, request.partition, group, None, reply.next)
+            for request, reply in zip(requests, replies, strict=True)
+            if reply.next is not None
+        ]
+    return total

@@ -1,0 +1,67 @@
+"""`chronos group events` and `chronos group retry`: a group's running and retrying events."""
+
+from __future__ import annotations
+
+import click
+
+from chronosdb.client import Client, GroupEvent
+from chronosdb.client.cli.context import App, Command, pass_app
+from chronosdb.client.cli.exits import Exit, Failure
+from chronosdb.client.cli.get import event_as_json
+from chronosdb.client.cli.outcomes import outcome_as_json, summary
+from chronosdb.client.cli.output import counted
+
+
+@click.command(cls=Command)
+@click.argument("topic")
+@click.argument("name", metavar="GROUP")
+@click.option("--state", type=click.Choice(["running", "retrying"]), help="List only these events.")
+@click.option("--limit", type=click.IntRange(min=1), help="List at most this many events.")
+@pass_app
+def events(app: App, topic: str, name: str, state: str | None, limit: int | None) -> None:
+    """List the events that a group is running or will retry."""
+
+    async def show(db: Client) -> int:
+        shown = 0
+        async for one in db.group_events(topic, name, state=state):
+            _show(app, topic, one)
+            shown += 1
+            if shown == limit:
+                break
+        return shown
+
+    shown = app.run(show)
+    if not app.json:
+        app.output.note(counted(shown, "event"))
+
+
+@click.command(cls=Command)
+@click.argument("topic")
+@click.argument("name", metavar="GROUP")
+@click.argument("ids", metavar="[ID]...", nargs=-1)
+@click.option("--all", "everything", is_flag=True, help="Select all of the group's retries.")
+@pass_app
+def retry(app: App, topic: str, name: str, ids: tuple[str, ...], everything: bool) -> None:
+    """Make a group's waiting retries due now.
+
+    Select them by ID or --all. For events that have run out of attempts, use "chronos dlq retry".
+    """
+    if bool(ids) == everything:
+        raise click.UsageError("Pass either IDs or --all.")
+    count = app.run(lambda db: db.retry_now(topic, name, ids=ids or None))
+    if ids and not count:
+        message = f'group "{name}" has no waiting retry of {", ".join(ids)}; see "chronos get"'
+        raise Failure(message, Exit.NOT_FOUND)
+    if app.json:
+        app.output.json({"topic": topic, "group": name, "retried": count})
+    else:
+        app.output.text([f"{counted(count, 'event')} due now"])
+
+
+def _show(app: App, topic: str, one: GroupEvent) -> None:
+    if app.json:
+        details = {"position": one.position, "outcome": outcome_as_json(one.outcome)}
+        app.output.json(event_as_json(topic, one.event) | details)
+        return
+    reason = "".join(f"; last failure: {failure.reason}" for failure in one.outcome.failures)
+    app.output.text([f"{one.event.message_id}  {summary(one.outcome)}{reason}"])

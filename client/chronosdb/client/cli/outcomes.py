@@ -1,0 +1,58 @@
+"""Text and JSON for what became of an event in a group."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from chronosdb.client import FailedAttempt, GroupOutcome, WorkerInfo
+from chronosdb.client.cli.values import format_time, struct_json
+
+
+def outcome_as_json(outcome: GroupOutcome) -> dict[str, Any]:
+    """Convert an outcome to its `--json` form."""
+    return _with_worker(outcome) | {"failures": list(map(_with_worker, outcome.failures))}
+
+
+def summary(outcome: GroupOutcome) -> str:
+    """Describe an outcome in one line, without its failures."""
+    parts = [outcome.state]
+    if outcome.attempt:
+        parts.append(f"attempt {outcome.attempt}")
+    if outcome.next_ts is not None:
+        parts.append(f"due {format_time(outcome.next_ts)}")
+    if outcome.worker is not None:
+        where = "on" if outcome.state == "running" else "in the buffer of"
+        parts.append(f"{where} {_worker(outcome.worker)}")
+    if outcome.letter_id is not None:
+        state = "" if outcome.letter_state is None else f" ({outcome.letter_state})"
+        parts.append(f"letter {outcome.letter_id}{state}")
+    return ", ".join(parts)
+
+
+def outcome_rows(outcome: GroupOutcome) -> list[tuple[str, object]]:
+    """Describe an outcome with its failures, and the last traceback."""
+    traceback = next((one.traceback for one in reversed(outcome.failures) if one.traceback), "")
+    return [
+        ("group", f"{outcome.group}: {summary(outcome)}"),
+        *((f"  attempt {one.attempt} ", _failure(one)) for one in outcome.failures),
+        *traceback_rows("  traceback", traceback),
+    ]
+
+
+def traceback_rows(name: str, traceback: str) -> list[tuple[str, object]]:
+    """Return a row per line of a traceback, of which the first has `name`."""
+    return [("" if n else name, line) for n, line in enumerate(traceback.splitlines())]
+
+
+def _failure(failure: FailedAttempt) -> str:
+    where = "" if failure.worker is None else f" on {_worker(failure.worker)}"
+    verb = "failed" if failure.counts else "postponed"
+    return f"{verb} {format_time(failure.failed_ts)}{where}: {failure.reason}"
+
+
+def _worker(worker: WorkerInfo) -> str:
+    return f"{worker.host} (pid {worker.pid})" if worker.host else worker.client
+
+
+def _with_worker(value: GroupOutcome | FailedAttempt) -> dict[str, Any]:
+    return struct_json(value) | {"worker": value.worker and struct_json(value.worker)}

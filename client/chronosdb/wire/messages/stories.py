@@ -1,0 +1,184 @@
+"""Messages that tell what became of fired events in each group, hasten retries, and withdraw events."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, Literal, TypeAlias
+
+from msgspec import Meta, Struct, field
+
+from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
+from chronosdb.wire.messages.base import (
+    Answer,
+    ChosenOf,
+    Count,
+    Key,
+    Millis,
+    Name,
+    PartitionRequest,
+)
+from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
+from chronosdb.wire.messages.events import GetReply
+from chronosdb.wire.messages.pending import Changed, PageRows
+
+#: The events in one `GroupEventsPage`, each of which may have a traceback.
+MAX_GROUP_EVENTS: Final = 100
+
+RawId: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
+ActiveState: TypeAlias = Literal["running", "retrying"]
+#: Where a `WithdrawWhere` continues: (False, schedule_ts, offset) among the pending events, and then
+#: (True, start, stop) among the positions of the fired ones.
+WithdrawPlace: TypeAlias = tuple[bool, Millis, Count]
+
+
+class WorkerInfo(Struct, frozen=True, array_like=True):
+    """The group member that was given an event; see `GroupMember`."""
+
+    client: str
+    member: str
+    host: str
+    pid: int
+
+
+class FailedAttempt(Struct, frozen=True, array_like=True):
+    """A delivery that was nacked, timed out or crashed its consumer.
+
+    The exception's type, place and traceback are empty if the consumer reported none. `counts` is
+    false if the attempt did not count towards `max_attempts`.
+    """
+
+    attempt: int
+    failed_ts: int
+    reason: str
+    error_type: str
+    error_place: str
+    traceback: str
+    counts: bool
+    worker: WorkerInfo | None
+
+
+class GroupOutcome(Struct, frozen=True, array_like=True):
+    """What became of a fired event in one consumer group.
+
+    Attributes:
+        state: "waiting", "running", "retrying", "acked", "expired", "withdrawn" or "dead";
+            "skipped" if the group began after the event; "finished" if a version before 0.3.0
+            settled it, which kept no reason.
+        attempt: The running attempt, or the next one of a retry; otherwise 0.
+        next_ts: When the retry is due, in epoch ms.
+        worker: The member that runs the event, or has it in its buffer.
+        letter_id: The id of a dead event's letter in the dead-letter topic.
+        letter_state: "listed", "redriven" or "purged"; None if the letter cannot be found now.
+        failures: The last ten failed attempts, oldest first.
+    """
+
+    group: str
+    state: str
+    attempt: int = 0
+    next_ts: int | None = None
+    worker: WorkerInfo | None = None
+    letter_id: str | None = None
+    letter_state: str | None = None
+    failures: list[FailedAttempt] = field(default_factory=list)
+
+
+class StoryReply(Answer, frozen=True, array_like=True, tag=331):
+    """An event, and if it has fired, when, at which position, and its outcome in each group."""
+
+    large = True
+
+    event: GetReply
+    position: Count | None = None
+    fired_ms: Millis | None = None
+    #: Whether it was withdrawn from all groups, including future ones.
+    withdrawn: bool = False
+    groups: list[GroupOutcome] = field(default_factory=list)
+
+
+class GetStory(PartitionRequest[StoryReply], frozen=True, array_like=True, tag=330):
+    """Request an event by message id, with its outcome in each group."""
+
+    level = 2
+    feature = "an event's story"
+
+    message_id: RawId
+    partitions: ChosenOf = 0
+
+
+class GroupEventsPage(Answer, frozen=True, array_like=True, tag=333):
+    """A page of events, possibly empty, each with its outcome and only its last failure.
+
+    `positions`, `offsets` and `published` hold one i64 per event. `next` is None on the last page.
+    """
+
+    large = True
+
+    positions: memoryview
+    offsets: memoryview
+    published: memoryview
+    batch: memoryview
+    outcomes: list[GroupOutcome]
+    next: Count | None
+
+
+class ListGroupEvents(PartitionRequest[GroupEventsPage], frozen=True, array_like=True, tag=332):
+    """Request a group's running or retrying events (both if None), from `position` on."""
+
+    level = 2
+    feature = "listing a group's events"
+
+    group: Name
+    state: Annotated[str, Meta(pattern=r"^(running|retrying)\Z")] | None
+    position: Count
+    limit: Annotated[int, Meta(ge=1, le=MAX_GROUP_EVENTS)]
+
+
+class RetriedNow(Answer, frozen=True, array_like=True, tag=335):
+    """The number of retries that are due now, and the position to continue from (None if done)."""
+
+    count: Count
+    next: Count | None
+
+
+class RetryNow(PartitionRequest[RetriedNow], frozen=True, array_like=True, tag=334):
+    """Make a group's waiting retries due: those of `ids`, or if None, all from `position` on."""
+
+    level = 2
+    feature = "making retries due"
+
+    group: Name
+    ids: Annotated[list[RawId], Meta(max_length=MAX_RETRY_IDS)] | None
+    position: Count
+
+
+class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336):
+    """Cancel an event, or if it has fired, withdraw it from the groups that have not started it.
+
+    The outcome is "partly_cancelled" if another group has started it.
+    """
+
+    level = 2
+    feature = "withdrawing queued events"
+
+    message_id: RawId
+    partitions: ChosenOf = 0
+
+
+class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
+    """The number of events cancelled or withdrawn, and the cursor to continue from (None if done)."""
+
+    count: Count
+    next: WithdrawPlace | None
+
+
+class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=True, tag=337):
+    """Do what `CancelWhere` does, and then withdraw the matching events that have fired."""
+
+    level = 2
+    feature = "withdrawing queued events"
+
+    start_ms: Millis
+    end_ms: Millis
+    key: Key | None
+    after: WithdrawPlace | None
+    limit: PageRows
+    dry_run: bool

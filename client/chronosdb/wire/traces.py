@@ -1,0 +1,69 @@
+"""The bounded form of an exception that a nack carries. Shortening keeps a text's last lines."""
+
+from __future__ import annotations
+
+import sysconfig
+from pathlib import Path
+from traceback import TracebackException, walk_tb
+from types import FrameType
+from typing import Final
+
+from chronosdb.wire.limits import MAX_LABEL_CHARS, MAX_REASON_CHARS, MAX_TRACEBACK_CHARS
+from chronosdb.wire.messages import ErrorTrace
+
+#: One frame or message of a traceback, so that a huge message cannot displace the frames.
+_ENTRY_CHARS: Final = 2048
+_OMITTED: Final = "\n[...]\n"
+
+
+def trace_of(error: BaseException) -> ErrorTrace:
+    """Describe an exception. Its place is the innermost frame of the application's own code."""
+    kind = type(error)
+    prefix = "" if kind.__module__ in {"builtins", "__main__"} else f"{kind.__module__}."
+    place = ""
+    if frames := list(walk_tb(error.__traceback__)):
+        frame, line = min(reversed(frames), key=lambda one: _foreignness(one[0]))
+        place = f"{frame.f_code.co_filename}:{line} in {frame.f_code.co_name}"
+    entries = TracebackException.from_exception(error).format()
+    text = "".join(_shortened(entry, _ENTRY_CHARS) for entry in entries)
+    return bounded_trace(prefix + kind.__qualname__, place, text)
+
+
+def bounded_trace(error_type: str, error_place: str, traceback: str) -> ErrorTrace:
+    """Fit the fields of a trace into their limits."""
+    return ErrorTrace(
+        _valid(error_type[-MAX_LABEL_CHARS:]),
+        _valid(error_place[-MAX_LABEL_CHARS:]),
+        _valid(_shortened(traceback, MAX_TRACEBACK_CHARS)),
+    )
+
+
+def bounded_reason(reason: str, trace: ErrorTrace | None) -> tuple[str, ErrorTrace | None]:
+    """Fit a nack's reason into its limit. A longer one also becomes the traceback, if there is none."""
+    trace = trace or ErrorTrace()
+    if len(reason) > MAX_REASON_CHARS and not trace.traceback:
+        trace = bounded_trace(trace.error_type, trace.error_place, reason)
+    return _valid(reason[:MAX_REASON_CHARS]), None if trace == ErrorTrace() else trace
+
+
+def _shortened(text: str, limit: int) -> str:
+    """Cut the middle out of a long text, at line breaks where there are any."""
+    if len(text) <= limit:
+        return text
+    head, tail = text[: limit // 4], text[limit // 4 + len(_OMITTED) - limit :]
+    return (head.rpartition("\n")[0] or head) + _OMITTED + (tail.partition("\n")[2] or tail)
+
+
+def _valid(text: str) -> str:
+    return text.encode(errors="replace").decode()
+
+
+def _foreignness(frame: FrameType) -> int:
+    """Rank a frame: the application, an installed package, the standard library, this library."""
+    if str(frame.f_globals.get("__name__")).startswith("chronosdb."):
+        return 3
+    path = Path(frame.f_code.co_filename)
+    if not {"site-packages", "dist-packages"}.isdisjoint(path.parts):
+        return 1
+    is_frozen = path.name.startswith("<frozen ")
+    return 2 if is_frozen or path.is_relative_to(sysconfig.get_path("stdlib")) else 0

@@ -1,0 +1,71 @@
+"""Finds the members that hold some events, and asks them which only wait in their buffers.
+
+A client reports that it has started an event only when it first renews the lease, seconds later.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final
+
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.runtime.tasks import run_each
+from chronosdb.sched import Run, RunSet, Stage
+
+_CONCURRENT_INQUIRIES: Final = 1024
+
+
+class Holders:
+    """The members that hold the events which one request is about, in one partition."""
+
+    def __init__(self, consumers: Consumers, leader: Partition) -> None:
+        self._consumers = consumers
+        self._leader = leader
+        self._members: dict[str, dict[int, Subscription]] = {}
+        #: The members to ask, with their answers.
+        self._buffered: dict[Subscription, RunSet] = {}
+
+    def member(self, group: str, member_id: int) -> Subscription | None:
+        """Return a group's member, unless it has left."""
+        if group not in self._members:
+            members = self._consumers.members(self._leader.id.topic, group).values()
+            self._members[group] = {one.id: one for one in members}
+        return self._members[group].get(member_id)
+
+    def add(self, group: str, positions: RunSet, *, first_attempts: bool = False) -> bool:
+        """Note the members that may have some of a group's events in a buffer; tell if any has."""
+        members = {one: RunSet() for one, _ in self._leases(group, positions, first_attempts)}
+        self._buffered |= members
+        return bool(members)
+
+    async def inquire(self, *, release: bool = False) -> None:
+        """Ask the noted members for the contents of their buffers, or to `release` those."""
+
+        async def ask(member: Subscription) -> None:
+            partition = self._leader.id.partition
+            self._buffered[member] = await member.inquire(partition, release=release)
+
+        await run_each(list(self._buffered), ask, _CONCURRENT_INQUIRIES)
+
+    def is_buffered(self, member: Subscription, position: int) -> bool:
+        """Tell whether a member has answered that an event waits in its buffer."""
+        return position in self._buffered.get(member, ())
+
+    def unstarted(self, positions: RunSet) -> Iterator[tuple[str, Run]]:
+        """Yield the groups and ranges of the events that wait in a buffer for their first attempt."""
+        for group in dict.fromkeys(member.group for member in self._buffered):
+            for member, run in self._leases(group, positions, first_attempts=True):
+                for part in self._buffered.get(member, RunSet()).overlaps(*run):
+                    yield group, part
+
+    def _leases(
+        self, group: str, positions: RunSet, first_attempts: bool
+    ) -> Iterator[tuple[Subscription, Run]]:
+        if (queue := self._leader.dispatcher.queue(group)) is None:
+            return
+        for start, stop, lease in (piece for run in positions for piece in queue.leases(*run)):
+            is_wanted = lease.stage is Stage.BUFFERED and (lease.attempt == 1 or not first_attempts)
+            if is_wanted and (member := self.member(group, lease.member)) is not None:
+                yield member, (start, stop)

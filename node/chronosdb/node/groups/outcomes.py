@@ -1,0 +1,118 @@
+"""Works out what became of a fired event in a group, from its queue, its cursor and the log."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from msgspec.structs import astuple, replace
+
+from chronosdb.node.broker.dead_letters import letter_id
+from chronosdb.node.groups.holders import Holders
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.records import SettleReason
+from chronosdb.node.partition.views.outcomes import Mark
+from chronosdb.sched import RetryRows
+from chronosdb.wal import OutOfRange
+from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
+
+_STATES: Final[dict[int, str]] = {
+    SettleReason.DEAD_LETTERED: "dead",
+    SettleReason.EXPIRED: "expired",
+    SettleReason.PURGED: "skipped",
+    SettleReason.WITHDRAWN: "withdrawn",
+}
+#: Beyond this much text in one response, older failures lose their tracebacks.
+_TRACEBACK_BYTES: Final = 4 * 1024 * 1024
+
+
+def next_retries(leader: Partition, group: str, start: int, limit: int) -> RetryRows:
+    """Return a group's first `limit` waiting retries from position `start` on."""
+    if (queue := leader.dispatcher.queue(group)) is not None:
+        return queue.next_retries(start, limit)
+    return leader.state.groups[group].retries.following(start, limit)
+
+
+def settled_state(
+    leader: Partition, group: str, position: int, marks: Iterable[Mark]
+) -> str | None:
+    """Return why a group is done with an event, or None if it is not. `marks` are the event's."""
+    outcomes = leader.state.outcomes
+    if position in outcomes.withdrawn:
+        return "withdrawn"
+    if not leader.state.groups[group].cursor.is_settled(position):
+        return None
+    for mark in marks:
+        if mark.group == group and not mark.is_failure:
+            return _STATES[mark.tag]
+    if position < outcomes.start_of(group):
+        return "skipped"
+    return "acked" if position >= outcomes.known_from else "finished"
+
+
+class OutcomeReader:
+    """Reads outcomes in one partition, for one request."""
+
+    def __init__(self, leader: Partition, holders: Holders, now_ms: int) -> None:
+        self._leader = leader
+        self._holders = holders
+        self._now_ms = now_ms
+
+    def outcome(
+        self, group: str, position: int, expires_ms: int | None, marks: Sequence[Mark]
+    ) -> GroupOutcome:
+        """Return an event's outcome without its failures. The group must exist."""
+        leader, queue = self._leader, self._leader.dispatcher.queue(group)
+        state = settled_state(leader, group, position, marks)
+        if state == "dead" or (state is None and queue is not None and queue.is_parked(position)):
+            name = letter_id(leader, group, leader.state.groups[group].since_ms, position)
+            return GroupOutcome(group, "dead", letter_id=name.decode())
+        if state is not None:
+            return GroupOutcome(group, state)
+        outcome = self._unsettled(group, position)
+        if outcome.state != "running" and expires_ms is not None and expires_ms <= self._now_ms:
+            return GroupOutcome(group, "expired")  # It is settled once a member asks for events.
+        return outcome
+
+    async def failures(self, lsns: Iterable[int]) -> dict[int, FailedAttempt]:
+        """Read FAILURE records, except those that retention has just deleted."""
+        log, newest_first = self._leader.state.index.log, sorted(set(lsns), reverse=True)
+
+        def read() -> dict[int, FailedAttempt]:
+            found, nbytes = {}, 0
+            for lsn in newest_first:
+                with suppress(OutOfRange):
+                    record = log.read(lsn)
+                    note, nbytes = records.read_failure(record), nbytes + len(record.body)
+                    error = note.error or ErrorTrace()
+                    if nbytes > _TRACEBACK_BYTES:
+                        error = replace(error, traceback="")
+                    details = note.reason, *astuple(error), note.counts, note.worker
+                    found[lsn] = FailedAttempt(note.attempt, record.ts_ms, *details)
+            return found
+
+        return await self._leader.events.in_thread(read) if newest_first else {}
+
+    def _unsettled(self, group: str, position: int) -> GroupOutcome:
+        queue = self._leader.dispatcher.queue(group)
+        for _, _, lease in queue.leases(position, position + 1) if queue else ():
+            member = self._holders.member(group, lease.member)
+            worker = None if member is None else member.worker
+            if member is None or not self._holders.is_buffered(member, position):
+                return GroupOutcome(group, "running", lease.attempt, worker=worker)
+            if lease.attempt == 1:
+                return GroupOutcome(group, "waiting", worker=worker)
+            return GroupOutcome(group, "retrying", lease.attempt, self._now_ms, worker)
+        if queue is not None and not queue.is_open(position, position + 1):
+            return GroupOutcome(group, "running")  # Its ack is not committed yet.
+        for found, attempt, due_ms, _ in next_retries(self._leader, group, position, 1).tolist():
+            if found == position:
+                return GroupOutcome(group, "retrying", attempt, due_ms)
+        return GroupOutcome(group, "waiting")
+
+
+def failure_lsns(group: str, marks: Iterable[Mark]) -> list[int]:
+    """Return the LSNs of a group's FAILURE records among an event's marks, oldest first."""
+    return [mark.lsn for mark in marks if mark.group == group and mark.is_failure]

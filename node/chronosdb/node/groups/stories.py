@@ -1,0 +1,230 @@
+"""Serves an event's story, the lists of running and retrying events, and requests to retry now.
+
+A dead letter that is retried returns as another event of the same partition. A story follows it,
+and so do the requests that name the event by its original id.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Collection
+from contextlib import suppress
+from functools import partial
+from typing import Final, NamedTuple
+
+import numpy as np
+from msgspec.structs import replace
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.dead_letters import letter_id
+from chronosdb.node.broker.router import INTERNAL, SCAN, await_callback_in_time
+from chronosdb.node.groups.consumers import Consumers
+from chronosdb.node.groups.dead_letters import retry_id
+from chronosdb.node.groups.holders import Holders
+from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
+from chronosdb.node.groups.outcomes import OutcomeReader, failure_lsns, next_retries, settled_state
+from chronosdb.node.partition.partition import Found, Partition
+from chronosdb.node.partition.stored.delivery import FRAME_BYTES
+from chronosdb.node.partition.stored.firing import Firing
+from chronosdb.node.partition.stored.targeted import as_published
+from chronosdb.node.partition.views.event_state import EventState
+from chronosdb.node.partition.views.outcomes import FAILURES_KEPT
+from chronosdb.node.peers.fanout_messages import NO_REQUEST, FindLetter, LetterFound
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.sched import RetryRows, RunSet
+from chronosdb.wire import encode_batch, partition_for
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.messages import REDRIVE_GROUP
+
+#: How often a story follows a dead letter that was retried and failed again.
+_RETRIED_LETTERS_MAX: Final = 32
+#: Retries made due by one request, which is one record.
+_RETRY_ROWS: Final = 4096
+_LETTER_STATES: Final = {None: "listed", "skipped": "purged", "withdrawn": "purged"}
+
+
+class _Trail(NamedTuple):
+    """The positions of an event and of its retried dead letters, and the last letter's state."""
+
+    positions: list[int]
+    letter_state: str | None
+
+
+class Stories:
+    """Answers for the partitions that this node leads."""
+
+    def __init__(self, broker: Broker, consumers: Consumers, clock: Clock) -> None:
+        self._broker = broker
+        self._consumers = consumers
+        self._clock = clock
+        broker.router.serve(m.ListGroupEvents, self._list, SCAN)
+        broker.router.serve(m.RetryNow, self._retry_now, SCAN)
+        broker.router.serve(FindLetter, _find_letter, INTERNAL)
+
+    async def tell(self, leader: Partition, found: Found, event: m.GetReply) -> m.StoryReply:
+        """Add its outcome in each group to an event that was looked up."""
+        firing = await _firing(leader, found)
+        if firing is None:
+            return m.StoryReply(NO_REQUEST, event)
+        stored, row, _ = await leader.events.one(found.offset)
+        modes = {info.group: info.mode for info in self._broker.groups(leader.id.topic)}
+        trails, holders = {}, Holders(self._consumers, leader)
+        for name in sorted(leader.state.groups):
+            trails[name] = await self._trail(leader, name, firing.position, stored.batch.key(row))
+            holders.add(name, _positions(trails[name].positions[-1:]))
+        await holders.inquire()
+        reader, told = OutcomeReader(leader, holders, self._clock.now_ms()), []
+        marks = {
+            position: leader.state.outcomes.marks(position, position + 1)
+            for position in {at for trail in trails.values() for at in trail.positions}
+        }
+        for name, (positions, letter_state) in trails.items():
+            if name in leader.state.groups:
+                expires_ms = stored.batch.expires(row) if len(positions) == 1 else None
+                outcome = reader.outcome(name, positions[-1], expires_ms, marks[positions[-1]])
+                if outcome.state == "skipped" and modes.get(name) == KAFKA_MODE:
+                    outcome = replace(outcome, state="acked")  # Its commits move the cursor.
+                lsns = [lsn for at in positions for lsn in failure_lsns(name, marks[at])]
+                told.append((replace(outcome, letter_state=letter_state), lsns[-FAILURES_KEPT:]))
+        is_withdrawn = firing.position in leader.state.outcomes.withdrawn
+        return m.StoryReply(
+            NO_REQUEST, event, *firing, is_withdrawn, await _explained(reader, told)
+        )
+
+    async def _trail(
+        self, leader: Partition, group: str, position: int, key: bytes | None
+    ) -> _Trail:
+        positions = [position]
+        while (saved := leader.state.groups.get(group)) is not None:
+            marks = leader.state.outcomes.marks(position, position + 1)
+            if settled_state(leader, group, position, marks) != "dead":
+                break
+            letter = await self._letter(
+                leader, letter_id(leader, group, saved.since_ms, position), key
+            )
+            if len(positions) > _RETRIED_LETTERS_MAX or not letter.retry_id:
+                return _Trail(positions, letter.state)
+            if (firing := await _firing(leader, leader.find(letter.retry_id))) is None:
+                return _Trail(positions, letter.state)
+            positions.append(position := firing.position)
+        return _Trail(positions, None)
+
+    async def _letter(self, leader: Partition, name: bytes, key: bytes | None) -> LetterFound:
+        with suppress(ChronosError):  # The story can be told without the dead-letter topic.
+            topic = self._broker.topic(leader.id.topic + SUFFIX)
+            index = partition_for(key, name, topic.partitions)
+            return await self._broker.router.call(FindLetter(topic.name, index, name))
+        return LetterFound(None)
+
+    async def _list(self, leader: Partition, request: m.ListGroupEvents) -> m.GroupEventsPage:
+        group, empty = request.group, memoryview(b"")
+        await self._broker.lookup(partial(self._broker.group, request.topic, group))
+        positions = _active(leader, request)
+        if not positions:
+            return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], None)
+        wanted, holders = _positions(positions[: request.limit]), Holders(self._consumers, leader)
+        due, pages = await leader.events.at_positions(list(wanted), FRAME_BYTES, skip_lost=True)
+        holders.add(group, wanted)
+        await holders.inquire()
+        reader = OutcomeReader(leader, holders, self._clock.now_ms())
+        events = [(page, i) for page in pages for i in range(page.batch.count)]
+        rows, told, columns = [], [], array("q")
+        for n, (page, i) in enumerate(events if group in leader.state.groups else ()):
+            marks = leader.state.outcomes.marks(positions[n], positions[n] + 1)
+            outcome = reader.outcome(group, positions[n], page.batch.expires(i), marks)
+            if outcome.state in ((request.state,) if request.state else ("running", "retrying")):
+                rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))
+                told.append((outcome, failure_lsns(group, marks)[-1:]))
+                columns.extend((positions[n], due.offsets.item(n), page.published_at(i)))
+        return m.GroupEventsPage(
+            NO_REQUEST,
+            memoryview(columns[0::3].tobytes()),
+            memoryview(columns[1::3].tobytes()),
+            memoryview(columns[2::3].tobytes()),
+            memoryview(encode_batch(rows)) if rows else empty,
+            await _explained(reader, told),
+            positions[len(events)] if len(events) < len(positions) else None,
+        )
+
+    async def _retry_now(self, leader: Partition, request: m.RetryNow) -> m.RetriedNow:
+        group, following = request.group, None
+        await self._broker.lookup(partial(self._broker.group, request.topic, group))
+        positions = [await self._position(leader, group, one) for one in request.ids or ()]
+        if group not in leader.state.groups:
+            return m.RetriedNow(NO_REQUEST, 0, None)
+        if request.ids is None:
+            rows = next_retries(leader, group, request.position, _RETRY_ROWS).copy()
+            following = int(rows["position"][-1]) + 1 if len(rows) == _RETRY_ROWS else None
+        else:
+            rows = _retries_at(leader, group, {at for at in positions if at is not None})
+        if len(rows):
+            rows["due_ms"] = np.minimum(rows["due_ms"], self._clock.now_ms())
+            await await_callback_in_time(partial(leader.hasten, group, rows))
+        return m.RetriedNow(NO_REQUEST, len(rows), following)
+
+    async def _position(self, leader: Partition, group: str, message_id: bytes) -> int | None:
+        """Return the position at which a group now has the event with this id, if that has fired."""
+        found = leader.find(message_id)
+        if found is None or (firing := await _firing(leader, found)) is None:
+            return None
+        stored, row, _ = await leader.events.one(found.offset)
+        trail = await self._trail(leader, group, firing.position, stored.batch.key(row))
+        return trail.positions[-1]
+
+
+async def _firing(leader: Partition, found: Found | None) -> Firing | None:
+    if found is None or found.state is not EventState.FIRED:
+        return None
+    return await leader.events.firing(found.offset, leader.committer.end_position)
+
+
+async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
+    found = leader.find(request.letter_id)
+    if found is None or (firing := await _firing(leader, found)) is None:
+        return LetterFound(None)
+    stored, row, _ = await leader.events.one(found.offset)
+    if (group := leader.state.groups.get(REDRIVE_GROUP)) is None:
+        return LetterFound("listed")
+    marks = leader.state.outcomes.marks(firing.position, firing.position + 1)
+    state = settled_state(leader, REDRIVE_GROUP, firing.position, marks)
+    place = leader.id.partition, firing.position, stored.published_at(row)
+    name = retry_id(request.letter_id, place, group.since_ms)
+    return LetterFound(_LETTER_STATES.get(state, "redriven"), name)
+
+
+async def _explained(
+    reader: OutcomeReader, told: Collection[tuple[m.GroupOutcome, list[int]]]
+) -> list[m.GroupOutcome]:
+    """Add to each outcome the failures at the LSNs that come with it."""
+    failures = await reader.failures(lsn for _, lsns in told for lsn in lsns)
+    return [
+        replace(outcome, failures=[failures[lsn] for lsn in lsns if lsn in failures])
+        for outcome, lsns in told
+    ]
+
+
+def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
+    """Return the positions that a page may list, and the first one of the next page."""
+    group, start, limit = request.group, request.position, request.limit + 1
+    if group not in leader.state.groups:
+        return []
+    positions = []
+    if request.state != "running":
+        positions += next_retries(leader, group, start, limit)["position"].tolist()
+    if (queue := leader.dispatcher.queue(group)) is not None:
+        # Any lease may belong on either list, because a retry can wait in a member's buffer.
+        for first, stop, _ in queue.next_leases(start, limit):
+            positions += range(first, min(stop, first + limit))
+    return sorted(positions)[:limit]
+
+
+def _retries_at(leader: Partition, group: str, positions: Collection[int]) -> RetryRows:
+    found = [next_retries(leader, group, position, 1) for position in sorted(positions)]
+    rows = np.unique(np.concatenate([next_retries(leader, group, 0, 0), *found]))
+    return rows[np.isin(rows["position"], list(positions))]
+
+
+def _positions(positions: Collection[int]) -> RunSet:
+    return RunSet((position, position + 1) for position in positions)

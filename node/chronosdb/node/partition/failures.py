@@ -1,0 +1,61 @@
+"""Writes FAILURE records, which tell an operator why deliveries failed. Delivery never reads them."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+from chronosdb.node.partition.members import Member
+from chronosdb.node.partition.stored.records import FailureNote, pack_runs
+from chronosdb.node.partition.views.state import GroupState
+from chronosdb.node.partition.writing import proposals
+from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.sched import Failure, RunSet
+from chronosdb.wire.errors import NotLeader, Overloaded
+from chronosdb.wire.messages import ErrorTrace
+
+_RUNS_PER_RECORD: Final = 4096
+
+
+class Cause(NamedTuple):
+    """Why deliveries failed."""
+
+    reason: str
+    error: ErrorTrace | None = None
+    counts: bool = True
+    #: The member that had them, if they have only one.
+    member: Member | None = None
+
+
+class FailureWriter:
+    """Records the causes of one partition's failed deliveries."""
+
+    def __init__(self, committer: Committer) -> None:
+        self._committer = committer
+        #: Whether every node can read the records, and the headers that a trace adds to a letter.
+        self.is_enabled: Callable[[], bool] = lambda: False
+
+    def write(
+        self,
+        group: str,
+        saved: GroupState,
+        failures: Sequence[Failure],
+        cause: Cause,
+        members: Iterable[Member],
+    ) -> None:
+        """Queue the records, unless the disk or the write queue is full."""
+        if not (failures and self.is_enabled() and self._committer.has_space()):
+            return
+        workers = {one.id: one.worker for one in ([cause.member] if cause.member else members)}
+        alike = defaultdict[tuple[int, int], RunSet](RunSet)
+        for failure in failures:
+            alike[failure.member, failure.attempt].add(failure.position, failure.position + 1)
+        for (member, attempt), positions in alike.items():
+            runs = list(positions)
+            details = attempt, cause.reason, cause.counts, cause.error, workers.get(member)
+            for at in range(0, len(runs), _RUNS_PER_RECORD):
+                note = FailureNote(group, pack_runs(runs[at : at + _RUNS_PER_RECORD]), *details)
+                with suppress(Overloaded, NotLeader):
+                    self._committer.submit(proposals.failure(saved, note))

@@ -1,0 +1,70 @@
+"""Finds the FIRE record of an event, which no index maps offsets to.
+
+An event fires in the first write group after it is both stored and due, so its record is normally the
+first one from that time on. A burst of events takes several records, in (due time, offset) order,
+and is bisected. Only an event that was moved into the past needs a scan, from there to the move.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import numpy as np
+
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.reader import first_since
+from chronosdb.wal import Log, Record
+
+_SCAN_STEP_BYTES: Final = 4 * 1024 * 1024
+
+
+class Firing(NamedTuple):
+    """The position that an event got when it fired, and the time."""
+
+    position: int
+    fired_ms: int
+
+
+def search(
+    log: Log, offset: int, *, due_ms: int, published_ms: int, end: int
+) -> Iterator[Firing | None]:
+    """Search the positions below `end` for an event. Each step does blocking I/O.
+
+    Yield None between steps, and finally the result, unless retention has deleted the record.
+    """
+    earliest = first_since(log, max(due_ms, published_ms))
+    if earliest is None:
+        return
+    if due_ms < published_ms and offset >= max(log.start_offset, earliest.end.offset):
+        earliest = log.at_offset(offset)  # Many records can share a millisecond.
+    low, high, step = earliest.position, end, 0
+    while low < high:
+        record = log.at_position(min(low + step, (low + high) // 2))
+        if found := _within(record, offset):
+            yield found
+            return
+        due = records.read_due(record)
+        if (due.due_ms.item(0), due.offsets.item(0)) > (due_ms, offset):
+            high = record.position
+        else:  # Or it is later, and holds an event that was published overdue. The scan covers that.
+            low, step = record.end.position, 2 * step + record.positions
+    yield from _scan(log, earliest.lsn, offset, end)
+
+
+def _scan(log: Log, lsn: int, offset: int, end: int) -> Iterator[Firing | None]:
+    pause_lsn = lsn + _SCAN_STEP_BYTES
+    for record in log.scan(lsn):
+        if record.position >= end:
+            return
+        if record.positions and (found := _within(record, offset)):
+            yield found
+            return
+        if record.lsn >= pause_lsn:
+            pause_lsn = record.lsn + _SCAN_STEP_BYTES
+            yield None
+
+
+def _within(record: Record, offset: int) -> Firing | None:
+    rows = np.flatnonzero(records.read_due(record).offsets == offset)
+    return Firing(record.position + rows.item(0), record.ts_ms) if len(rows) else None

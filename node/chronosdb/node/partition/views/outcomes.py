@@ -1,0 +1,164 @@
+"""What happened to fired events other than an ack: failed attempts, and other reasons to settle.
+
+An ack adds nothing here. A settled position without a row was acked, unless its group began after it.
+
+A row marks a run of positions inside one *block*, and its key starts with the run's last position.
+One short scan therefore finds all rows of a position, however long the log is. A row counts only if
+it was written after its group was last created or reset.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Final, NamedTuple
+
+import msgspec
+
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.records import Run
+from chronosdb.sched import RunSet
+from chronosdb.wal import KeyValue, Record
+
+#: The failed attempts that are kept per event and group.
+FAILURES_KEPT: Final = 10
+BLOCK: Final = 64
+
+_HEAD: Final = b"head"
+_ROWS: Final = b"row:"
+#: A run's last position and the row's tag, followed by the group's name.
+_KEY: Final = struct.Struct(">QB")
+#: The run's first position, and the LSN of its record.
+_VALUE: Final = struct.Struct("<qq")
+#: A lower tag is a `SettleReason`. From here on, attempts take turns.
+_FAILURE_TAG: Final = 16
+
+
+class Mark(NamedTuple):
+    """A run of positions that the record at `lsn` settles for the reason `tag`, or says have failed."""
+
+    group: str
+    start: int
+    stop: int
+    tag: int
+    lsn: int
+
+    @property
+    def is_failure(self) -> bool:
+        return self.tag >= _FAILURE_TAG
+
+
+class _Head(msgspec.Struct, frozen=True, array_like=True):
+    births: dict[str, tuple[int, int]]
+    withdrawn: bytes
+
+
+_decode_head: Final = msgspec.msgpack.Decoder(_Head).decode
+
+
+class Outcomes:
+    """The outcomes of one partition's fired events."""
+
+    def __init__(self, store: KeyValue) -> None:
+        self._store = store
+        self.clear()
+
+    def clear(self) -> None:
+        """Drop everything that is held in memory."""
+        #: The positions that no group receives, whenever it is created or reset.
+        self.withdrawn = RunSet()
+        #: Lower positions may have been settled by a version that kept no rows.
+        self.known_from = 0
+        #: The LSN and first position of each group's GROUP record, unless retention deleted it.
+        self._births: dict[str, tuple[int, int]] = {}
+        self._is_head_changed = False
+        #: Rows by block: applied since the last checkpoint began, and being written by that one.
+        self._fresh: dict[int, dict[bytes, bytes]] = {}
+        self._writing: dict[int, dict[bytes, bytes]] = {}
+        self._trimmed = 0
+
+    def load(self, known_from: int) -> None:
+        """Load the last checkpoint."""
+        self.known_from = known_from
+        if (raw := self._store.get(_HEAD)) is not None:
+            head = _decode_head(raw)
+            self._births, self.withdrawn = head.births, RunSet(records.unpack_runs(head.withdrawn))
+
+    def begin_at(self, position: int, lsn: int, groups: Iterable[str]) -> None:
+        """Continue from a checkpoint of an earlier version, at `position` and `lsn`."""
+        self.known_from, self._is_head_changed = position, True
+        self._births = dict.fromkeys(groups, (lsn, 0))
+
+    def begin_group(self, body: records.Group, lsn: int) -> None:
+        """Apply a GROUP record."""
+        self._is_head_changed = True
+        if body.start == records.ENDED:
+            self._births.pop(body.group, None)
+        else:
+            self._births[body.group] = lsn, body.start
+
+    def withdraw(self, record: Record) -> None:
+        """Apply a WITHDRAW record."""
+        self._is_head_changed = True
+        for run in records.unpack_runs(record.body):
+            self.withdrawn.add(*run)
+
+    def fail(self, record: Record, first: int) -> None:
+        """Apply a FAILURE record; see `mark` for `first`."""
+        note = records.read_failure(record)
+        tag = _FAILURE_TAG + note.attempt % FAILURES_KEPT
+        self.mark(note.group, records.unpack_runs(note.runs), tag, record.lsn, first)
+
+    def mark(self, group: str, runs: Iterable[Run], tag: int, lsn: int, first: int) -> None:
+        """Add rows for `runs`. The positions below `first` are deleted, and need none."""
+        name = group.encode()
+        for start, stop in runs:
+            at = max(start, first)
+            while at < stop:
+                block = at // BLOCK
+                end = min(stop, (block + 1) * BLOCK)
+                key = _ROWS + _KEY.pack(end - 1, tag) + name
+                self._fresh.setdefault(block, {})[key] = _VALUE.pack(at, lsn)
+                at = end
+
+    def start_of(self, group: str) -> int:
+        """Return the position at which a group began, or 0 if that one is no longer stored."""
+        return self._births.get(group, (0, 0))[1]
+
+    def marks(self, start: int, stop: int) -> list[Mark]:
+        """Return the valid rows that overlap the positions `[start, stop)`, oldest first."""
+        blocks = range(start // BLOCK, (stop - 1) // BLOCK + 1)
+        rows = dict(self._store.scan(_row_key(start), _row_key(blocks.stop * BLOCK)))
+        for block in blocks:
+            rows |= self._writing.get(block, {}) | self._fresh.get(block, {})
+        found = []
+        for key, value in rows.items():
+            (last, tag), (first, lsn) = _KEY.unpack_from(key, len(_ROWS)), _VALUE.unpack(value)
+            group = key[len(_ROWS) + _KEY.size :].decode()
+            if first < stop and start <= last and lsn >= self._births.get(group, (0, 0))[0]:
+                found.append(Mark(group, first, last + 1, tag, lsn))
+        return sorted(found, key=lambda mark: mark.lsn)
+
+    def begin_checkpoint(self, first: int) -> Iterator[tuple[bytes, bytes]]:
+        """Return the rows to write. `first` is the lowest position that the log still holds."""
+        assert not self._writing
+        self._writing, self._fresh = self._fresh, {}
+        parts = list(self._writing.values())
+        if self.withdrawn.remove(0, first) or self._is_head_changed:
+            head = _Head(self._births, self.withdrawn.edges().tobytes())
+            parts.append({_HEAD: msgspec.msgpack.encode(head)})
+        self._is_head_changed = False
+        return (row for part in parts for row in part.items())
+
+    def stale_rows(self, first: int) -> list[tuple[bytes, bytes]]:
+        """Return the key range of the positions below `first`, unless it was returned before."""
+        trimmed, self._trimmed = self._trimmed, first
+        return [(_ROWS, _row_key(first))] if first > trimmed else []
+
+    def end_checkpoint(self) -> None:
+        """Free the rows that the checkpoint has saved."""
+        self._writing = {}
+
+
+def _row_key(position: int) -> bytes:
+    return _ROWS + _KEY.pack(position, 0)

@@ -1,0 +1,182 @@
+"""Withdraws fired events from the groups that have not started them.
+
+An event that no group has started is withdrawn *everywhere*, which includes the groups that are
+created or reset later. Otherwise it is settled in each group that has not started it. The open
+queues give the events up at once, and a queue that opens before the commit does so when it opens.
+
+Leases are not logged. A new leader, or a reset, therefore cannot tell which earlier events consumers
+still hold, and withdraws none of those for one ack timeout.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncIterator, Collection, Iterable
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.stored.records import Run, SettleReason
+from chronosdb.node.partition.views.outcomes import Mark
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing import proposals
+from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.future import Future
+from chronosdb.sched import GroupQueue, RunSet
+from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
+
+_RUNS_PER_RECORD: Final = 4096
+_WITHOUT_HANDLER: Final = {SettleReason.EXPIRED, SettleReason.PURGED, SettleReason.WITHDRAWN}
+
+
+@dataclass(slots=True)
+class Plan:
+    """The effect of a withdrawal on some positions."""
+
+    #: Those that no group has started.
+    everywhere: RunSet
+    #: Those that each group gives up now.
+    by_group: dict[str, RunSet] = field(default_factory=dict)
+    #: Those that some group had given up before.
+    earlier: RunSet = field(default_factory=RunSet)
+
+
+class Withdrawals:
+    """Withdraws one partition's events, one request at a time."""
+
+    def __init__(
+        self, clock: Clock, state: PartitionState, committer: Committer, dispatcher: Dispatcher
+    ) -> None:
+        self._clock = clock
+        self._state = state
+        self._committer = committer
+        self._dispatcher = dispatcher
+        self._turn = trio.Lock()
+        #: The plan that is being written, and its result.
+        self._writing: tuple[Plan, Future[ChronosError | None]] | None = None
+        #: For a group whose leases were lost: the end of the events that it may hold, and when.
+        self._lost: dict[str, tuple[int, int]] = {}
+        for name in state.groups:
+            self.lose_leases(name)
+        dispatcher.on_open = self._skip_withdrawn
+
+    def lose_leases(self, name: str) -> None:
+        """Record that a group's members may hold deliveries which its queue does not know of."""
+        self._lost[name] = self._committer.end_position, self._clock.monotonic_ms()
+
+    @asynccontextmanager
+    async def turn(self) -> AsyncIterator[set[str]]:
+        """Wait for earlier withdrawals. Yield a set of groups that get no deliveries meanwhile."""
+        async with self._turn:
+            if self._writing is not None:  # Its request was cancelled.
+                await self._writing[1].get()
+            try:
+                yield self._dispatcher.held
+            finally:
+                self._resume()
+
+    def untouched(self, name: str, start: int, stop: int) -> list[Run]:
+        """Return the positions in `[start, stop)` that wait for their first delivery to a group."""
+        if (queue := self._dispatcher.queue(name)) is not None:
+            return queue.untouched(start, stop)
+        saved = self._state.groups[name]
+        runs = RunSet(saved.cursor.unsettled(start, stop))
+        for position in saved.retries.following(start, stop - start)["position"].tolist():
+            runs.remove(position, position + 1)
+        return list(runs)
+
+    def plan(self, positions: RunSet, ack_timeout_ms: int, exempt: Collection[str]) -> Plan:
+        """Work out the withdrawal of nearby positions. The `exempt` groups count as having started.
+
+        Raises:
+            Overloaded: a consumer may hold one of the events under a lease that was lost.
+        """
+        edges, outcomes = positions.edges().tolist(), self._state.outcomes
+        marks = outcomes.marks(edges[0], edges[-1])
+        plan = Plan(RunSet() if exempt else positions.copy())
+        for name in sorted(self._state.groups.keys() - exempt):
+            fresh = _common(positions, self.untouched(name, edges[0], edges[-1]))
+            self._check_leases(name, fresh, ack_timeout_ms)
+            if fresh:
+                plan.by_group[name] = fresh
+            unstarted = RunSet([*fresh, *_unstarted(name, marks)])
+            if start := outcomes.start_of(name):
+                unstarted.add(0, start)
+            plan.everywhere = _common(plan.everywhere, unstarted)
+        earlier = (mark[1:3] for mark in marks if mark.tag == SettleReason.WITHDRAWN)
+        plan.earlier = _common(positions, earlier)
+        return plan
+
+    async def write(self, plan: Plan) -> None:
+        """Carry out a plan that was made since the last `await`, and wait until that is durable."""
+        done, groups = Future[ChronosError | None](), self._state.groups
+        queues = {name: self._dispatcher.queue(name) for name in plan.by_group}
+
+        def written(error: ChronosError | None) -> None:
+            self._writing = None
+            for name, queue in queues.items():
+                if error is None and queue is not None:
+                    for run in plan.by_group[name]:
+                        queue.commit(*run)
+            self._dispatcher.wake()
+            done.set(error)
+
+        by_group = [(name, groups[name], runs) for name, runs in plan.by_group.items()]
+        self._committer.submit(proposals.withdraw(plan.everywhere, by_group, written))
+        self._writing = plan, done
+        for name, queue in queues.items():
+            if queue is not None:
+                _give_up(queue, plan.by_group[name])
+        self._resume()
+        if (error := await done.get()) is not None:
+            raise error
+
+    def _resume(self) -> None:
+        self._dispatcher.held.clear()
+        self._dispatcher.wake()
+
+    def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
+        end, since_ms = self._lost.get(name, (0, 0))
+        if (queue := self._dispatcher.queue(name)) is not None:
+            ack_timeout_ms = queue.policy.ack_timeout_ms
+        left_ms = since_ms + ack_timeout_ms - self._clock.monotonic_ms()
+        if left_ms > 0 and fresh.overlaps(0, end):
+            raise Overloaded(
+                f"a consumer of group {name!r} may have received the event before a restart,"
+                f" failover or reset; try again in {math.ceil(left_ms / 1000)} s"
+            )
+
+    def _skip_withdrawn(self, name: str) -> None:
+        """Take the withdrawn events out of a new queue."""
+        low, end = self._state.groups[name].cursor.low, self._committer.end_position
+        runs = self._state.outcomes.withdrawn.overlaps(low, end)
+        if self._writing is not None:
+            plan = self._writing[0]
+            runs += [*plan.everywhere, *plan.by_group.get(name, ())]
+        for at in range(0, len(runs), _RUNS_PER_RECORD):
+            some = runs[at : at + _RUNS_PER_RECORD]
+            with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
+                self._dispatcher.purge(name, some, SettleReason.WITHDRAWN, lambda _error: None)
+
+
+def _give_up(queue: GroupQueue, runs: Iterable[Run]) -> None:
+    for start, stop in runs:
+        queue.ack(start, stop, stop)
+
+
+def _unstarted(name: str, marks: Iterable[Mark]) -> RunSet:
+    """Return the positions that a group has settled without an attempt."""
+    own = [mark for mark in marks if mark.group == name]
+    runs = RunSet(mark[1:3] for mark in own if mark.tag in _WITHOUT_HANDLER)
+    for mark in own:
+        if mark.is_failure:
+            runs.remove(mark.start, mark.stop)
+    return runs
+
+
+def _common(positions: RunSet, runs: Iterable[Run]) -> RunSet:
+    return RunSet(part for run in runs for part in positions.overlaps(*run))
