@@ -34,8 +34,15 @@ from tests.proof.history import Recorder, content_of
 from tests.proof.metadata_view import metadata_view
 
 _OPTIONS: Final = LogOptions()
-#: Transactions are judged by their effects, not by these records.
-_BOOKKEEPING: Final = {Kind.RECEIPT, Kind.ENQUEUE, Kind.RECEIVED, Kind.RELAYED, Kind.SEAL}
+#: Transactions are judged by their effects, not by these records. A FAILURE changes no delivery.
+_BOOKKEEPING: Final = {
+    Kind.FAILURE,
+    Kind.RECEIPT,
+    Kind.ENQUEUE,
+    Kind.RECEIVED,
+    Kind.RELAYED,
+    Kind.SEAL,
+}
 
 
 def dump(
@@ -139,6 +146,10 @@ def _settle(record: Record) -> dict[str, Any]:
     return {"what": "settle", "group": body.group, "reason": reason, "runs": body.pairs}
 
 
+def _withdraw(record: Record) -> dict[str, Any]:
+    return {"what": "withdraw", "runs": records.unpack_runs(record.body)}
+
+
 def _retry(record: Record) -> dict[str, Any]:
     body = records.read_retries(record)
     return {
@@ -187,6 +198,7 @@ _BODIES: Final[dict[Kind, Callable[[Record], dict[str, Any]]]] = {
     Kind.PUBLISH: _publish,
     Kind.FIRE: _fire,
     Kind.SETTLE: _settle,
+    Kind.WITHDRAW: _withdraw,
     Kind.RETRY: _retry,
     Kind.GROUP: _group,
     Kind.EPOCH: _epoch,

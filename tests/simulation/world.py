@@ -150,7 +150,12 @@ class World:
     async def connected(self, machine: str, timeout_s: float = 10.0) -> AsyncIterator[Recorded]:
         """Connect a recording client from host `machine`, retrying until a node accepts."""
         rng = self.rng(f"{machine} {self.recorder.lines}")
-        seams = Seams(now_ms=lambda: self.now_ms, random_bytes=rng.randbytes, unit=rng.random)
+        seams = Seams(
+            now_ms=lambda: self.now_ms,
+            random_bytes=rng.randbytes,
+            unit=rng.random,
+            process=lambda: ("host", 1),
+        )
 
         async def dial(host: str, port: int) -> anyio.abc.ByteStream:
             return AnyioStream(await self.network.dial(machine, host, port))

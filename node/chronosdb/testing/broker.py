@@ -111,7 +111,13 @@ class Broker:
         Arguments and errors are those of `chronosdb.client.connect`.
         """
         random = self._machine.random
-        seams = Seams(lambda: self.now_ms, random.randbytes, random.random, self._threads.wait)
+        seams = Seams(
+            lambda: self.now_ms,
+            random.randbytes,
+            random.random,
+            self._threads.wait,
+            lambda: ("testing", 0),
+        )
         async with connect(
             "broker:9000",
             timeout=timeout,

@@ -9,7 +9,7 @@ from typing import Any, cast
 
 import anyio
 
-from chronosdb.client import Client, PublishResult, StoredEvent, TopicInfo
+from chronosdb.client import Client, PublishResult, StoredEvent, Story, TopicInfo
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound
 from chronosdb.wire.event import Event
 from chronosdb.wire.limits import MAX_CREDITS
@@ -124,6 +124,10 @@ class FakeBroker:
         await self.topic(topic)
         found = self.stored.get(message_id)
         return found if found is not None and key in (None, found.key) else None
+
+    async def story(self, topic: str, message_id: str, *, key: bytes | None = None) -> Story | None:
+        found = await self.get(topic, message_id, key=key)
+        return None if found is None else Story(found, None, None, False, [])
 
     @asynccontextmanager
     async def consume(

@@ -224,6 +224,10 @@ def test_get_shows_an_event(chronos: Run, printed: Callable[[], Any]) -> None:
         "key": "k",
         "meta": {},
         "payload": "hello",
+        "position": None,
+        "fired_ts": None,
+        "withdrawn": False,
+        "groups": [],
     }
 
 

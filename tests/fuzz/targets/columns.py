@@ -12,8 +12,8 @@ import msgspec
 from chronosdb.client.administration.dead_letters import _letters as letters_of
 from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.meta import decode_meta, encode_meta
-from chronosdb.client.pending import _events as pending_events
 from chronosdb.client.replay.event import ReplayChunk
+from chronosdb.client.results import page_events
 from chronosdb.node.partition.runs import decode_runs
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
@@ -133,7 +133,7 @@ def _read(message: Any) -> int | None:
             places = [replayed.place_after(i, PLACE) for i in range(replayed.batch.count)]
             return min(5, len(places))
         case m.PendingPage():
-            return min(5, len(pending_events(0, message)))
+            return min(5, len(page_events("pending", 0, message)))
         case m.DeadLettersPage():
             return min(5, len(letters_of("t.dlq", 0, message, Selection())))
     return None

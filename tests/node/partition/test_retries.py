@@ -226,9 +226,9 @@ async def crash_between_copy_and_settle(node: Broker, client: RawClient) -> None
     await client.create_topic("t.dlq")
     await client.get("none", topic="t.dlq")
     node.threads.delay_s = lambda: 0.001
-    writes = node.disk.calls.count("fdatasync")
+    [_, letters] = node.node.mode.partition_manager.open_partitions()
     await client.nack(got, reason="first reason")
-    while node.disk.calls.count("fdatasync") == writes:
+    while not letters.committer.end_offset:
         await node.advance(1)
     await node.crash()
     node.threads.delay_s = float

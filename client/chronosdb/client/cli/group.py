@@ -175,21 +175,13 @@ def show(app: App, topic: str, name: str) -> None:
         ],
     )
     app.output.text([""])
-    app.output.table(
-        ("member", "client", "partitions", "leased", "credits", "host", "pid"),
-        [
-            (
-                m.id,
-                m.client,
-                ",".join(map(str, m.partitions)),
-                m.leased,
-                m.credits,
-                m.host,
-                m.pid or "",
-            )
-            for m in info.members
-        ],
-    )
+    columns = ("member", "client", "partitions", "leased", "credits", "host", "pid")
+    rows = [
+        (m.id, m.client, ",".join(map(str, m.partitions)), m.leased, m.credits, m.host, m.pid or "")
+        for m in info.members
+    ]
+    shown = None if any(member.host for member in info.members) else -2
+    app.output.table(columns[:shown], [row[:shown] for row in rows])
 
 
 @group.command()
