@@ -115,7 +115,7 @@ async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(autoj
 @pytest.mark.parametrize("loss", ["crash", "reset"])
 async def test_nothing_is_withdrawn_while_a_lost_lease_may_last(autojump_clock, loss):
     async with topic_broker(autojump_clock) as (node, raw), node.library(timeout_s=1) as db:
-        await raw.subscribe("g")
+        await raw.subscribe("g", credit=3)
         await queue_up(db)
         await raw.next_event()
         if loss == "crash":

@@ -329,9 +329,10 @@ class Dispatcher:
         group = self._groups.get(name)
         return None if group is None or self.is_stale(name) else group.queue
 
-    def has_leases(self, name: str) -> bool:
-        """Tell whether any of a group's deliveries await an ack, even from before a reset."""
-        return name in self._groups and self._groups[name].queue.leased > 0
+    def has_deliveries(self, name: str) -> bool:
+        """Tell whether a group has leases or retries, even from before a reset."""
+        group = self._groups.get(name)
+        return group is not None and group.queue.leased + group.queue.retrying > 0
 
     def in_flight(self, name: str, member: Member) -> int:
         """Count the deliveries leased to a member in this partition."""

@@ -298,7 +298,7 @@ class Partition:
 
         def reset(error: ChronosError | None) -> None:
             if error is None:
-                if self.dispatcher.has_leases(name):
+                if self.dispatcher.has_deliveries(name):
                     self.withdrawals.lose_leases(name)
                 self.dispatcher.renew_group(name)
             outcome(error)
