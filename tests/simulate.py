@@ -39,6 +39,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--transactions", is_flag=True, help="Run transactions in all seeds, not every fourth."
 )
+@click.option(
+    "--withdrawals", is_flag=True, help="Withdraw events in all seeds, not every seventh."
+)
 def main(
     *,
     seed: int | None,
@@ -50,11 +53,14 @@ def main(
     jobs: int,
     check_replay: str,
     transactions: bool,
+    withdrawals: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
         raise click.UsageError("pass either --seed N or --seeds A..B")
-    run_one = partial(run, trouble_s=trouble, nodes=int(nodes), transactions=transactions)
+    run_one = partial(
+        run, trouble_s=trouble, nodes=int(nodes), transactions=transactions, withdrawals=withdrawals
+    )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
     first, _, last = (seeds or "").partition("..")
@@ -67,6 +73,7 @@ def main(
     began_s = perf_counter()
     total = campaign(range(int(first), int(last) + 1), jobs, float(share) / 100, run_one, console)
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
+    options += " --withdrawals" * withdrawals
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

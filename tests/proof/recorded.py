@@ -116,6 +116,18 @@ class Recorded:
         work = self.client.cancel(topic, message_id, key=key)
         return await self.ask("cancel", args, work, _changed)
 
+    async def withdraw(
+        self, topic: str, message_id: str, *, key: bytes | None = None
+    ) -> ChangeResult:
+        """Call `cancel` with `queued=True`."""
+        work = self.client.cancel(topic, message_id, key=key, queued=True)
+        return await self.ask("withdraw", _one(topic, message_id, key), work, _changed)
+
+    async def withdraw_where(self, topic: str, *, start: int, end: int) -> int:
+        """Call `cancel_where` with `queued=True`."""
+        work = self.client.cancel_where(topic, start=start, end=end, queued=True)
+        return await self.ask("withdraw_where", _range(topic, start, end, None), work, _count)
+
     async def reschedule(
         self, topic: str, message_id: str, *, at: int | None = None, key: bytes | None = None
     ) -> ChangeResult:

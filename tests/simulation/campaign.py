@@ -36,6 +36,7 @@ class Campaign:
     lines: int = 0
     faults: Counter[str] = field(default_factory=Counter)
     transactions: Counter[str] = field(default_factory=Counter)
+    withdrawals: Counter[str] = field(default_factory=Counter)
     violations: dict[int, tuple[str, ...]] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)
     replayed: int = 0
@@ -56,6 +57,7 @@ class Campaign:
         self.events += result.events
         self.lines += result.lines
         self.faults.update(result.faults)
+        self.withdrawals.update(result.withdrawals)
         if result.transactions:
             self.transactions.update({"seeds": 1, **result.transactions})
         if result.violations:
@@ -111,6 +113,7 @@ def show(total: Campaign, elapsed_s: float, again: str, console: Console) -> Non
         ("faults", f"{total.faults.total():,}"),
         *((f"  {kind}", f"{number:,}") for kind, number in sorted(total.faults.items())),
         *((f"I20: {kind}", f"{number:,}") for kind, number in total.transactions.items()),
+        *((f"I4: {kind}", f"{number:,}") for kind, number in sorted(total.withdrawals.items())),
         ("run twice", f"{total.replayed}, {len(total.differing)} with a different digest"),
         ("violations", f"in {len(total.violations)} seeds"),
     ]

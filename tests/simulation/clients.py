@@ -195,6 +195,8 @@ class Member(Actor):
             async for batch in events.batches(int(self.one_of(1, 4, 500))):
                 await self._die_of_poison(batch)
                 await self._handle(batch)
+                if self.world.swarm.withdrawals:
+                    await self.pause(0.3)
                 bored = trio.current_time() > until_s and not self.world.calm.is_set()
                 # A member that has used up its credits receives nothing until it rejoins.
                 if bored or self._left_alone >= self.world.swarm.credits:
@@ -285,3 +287,33 @@ class Clerk(Actor):
             for _ in range(left_after):
                 await anext(seen)
         await replay.aclose()
+
+
+@final
+class Withdrawer(Actor):
+    """A client that withdraws the events which came due last, and reads their stories."""
+
+    def __init__(self, world: World, name: str, shelf: EventPool) -> None:
+        super().__init__(world, name)
+        self._event_pool = shelf
+
+    async def work(self) -> None:
+        async with self.world.connected(self.name, 2) as db:
+            while await self.pause(0.3):
+                with suppress(ChronosError):
+                    await self._withdraw(db)
+
+    async def _withdraw(self, db: Recorded) -> None:
+        now_ms, choice = self.world.now_ms, self.random.random()
+        due = [one for one in self._event_pool.events[-200:] if (one.schedule_ts or 0) <= now_ms]
+        group = self.random.choice(self.world.swarm.groups)[0]
+        if choice < 0.1:
+            await db.withdraw_where(TOPIC, start=now_ms - 300, end=now_ms)
+        elif choice < 0.2:
+            async for _ in db.client.group_events(TOPIC, group):
+                pass
+            await db.client.retry_now(TOPIC, group)
+        elif due:
+            event = self.random.choice(due[-8:])
+            await db.withdraw(TOPIC, event.message_id or "", key=event.key)
+            await db.client.story(TOPIC, event.message_id or "", key=event.key)

@@ -20,7 +20,7 @@ from tests.proof.dump import dump
 from tests.proof.dump_cluster import Holder, dump_cluster
 from tests.proof.history import read_history
 from tests.proof.pipeline import STAGES
-from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher
+from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher, Withdrawer
 from tests.simulation.ending import Ending
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.nemesis import Nemesis
@@ -52,6 +52,8 @@ class Result:
     faults: Mapping[str, int]
     #: The checker's counts for I20; empty without a pipeline.
     transactions: Mapping[str, int]
+    #: What the checker judged of withdrawals, by kind.
+    withdrawals: Mapping[str, int]
     violations: tuple[str, ...]
     history: bytes = field(repr=False)
 
@@ -63,6 +65,7 @@ def run(
     nodes: int = 1,
     *,
     transactions: bool = False,
+    withdrawals: bool = False,
 ) -> Result:
     """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
@@ -76,11 +79,12 @@ def run(
         with _capture_errors() as error_log:
             config = swarm(seed, nodes, trouble_s)
             config = replace(config, transactions=config.transactions or transactions)
+            config = replace(config, withdrawals=config.withdrawals or withdrawals)
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
         verdict = check(read_history(history.splitlines(keepends=True)))
         violations = [*world.violations, *error_log.unexcused(world), *_described(verdict)]
-        checked = dict(verdict.judged.get("I20", {}))
+        checked = verdict.judged
     except BaseException as error:
         if not _is_endless(error):
             raise
@@ -96,7 +100,8 @@ def run(
         trace.events,
         history.count(b"\n"),
         dict(trace.faults),
-        checked,
+        dict(checked.get("I20", {})),
+        {kind: count for kind, count in dict(checked.get("I4", {})).items() if "withdraw" in kind},
         tuple(violations),
         history,
     )
@@ -192,6 +197,8 @@ def _actors(world: World, nemesis: Nemesis) -> list[Actor]:
     actors += [ScheduleClient(world, f"planner-{n}") for n in range(world.swarm.planners)]
     if world.swarm.operated_s:
         actors.append(Operator(world, "operator", nemesis))
+    if world.swarm.withdrawals:
+        actors.append(Withdrawer(world, "withdrawer", shelf))
     return [*actors, Clerk(world, "clerk", shelf)]
 
 

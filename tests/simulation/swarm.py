@@ -103,6 +103,8 @@ class Swarm:
     thorough: bool
     #: Whether a transactional pipeline runs beside the other clients.
     transactions: bool
+    #: Whether a client withdraws due events, and consumers are slow enough to leave it some.
+    withdrawals: bool
 
 
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
@@ -205,6 +207,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         latency_s=r.choice((0.0001, 0.002, 0.05)),
         thorough=True,
         transactions=seed % 4 == 3,
+        withdrawals=seed % 7 == 4,
     )
 
 

@@ -28,6 +28,7 @@ from tests.proof.checker.tables import Tables
 from tests.proof.checker.timers import check_timers
 from tests.proof.checker.transactions import check_transactions
 from tests.proof.checker.verdict import INVARIANTS, Verdict, Violation
+from tests.proof.checker.withdrawals import check_withdrawals
 from tests.proof.history import Line
 
 __all__ = ["INVARIANTS", "Verdict", "Violation", "check"]
@@ -38,6 +39,7 @@ _CHECKS = (
     check_recurring,
     check_never_early,
     check_delivered,
+    check_withdrawals,
     check_dedup,
     check_order,
     check_progress,

@@ -9,11 +9,11 @@ from typing import Any, Final
 from tests.proof.checker.columns import NONE, numbers
 from tests.proof.checker.tables import Observation, Tables
 
-REASONS: Final = {"acked": 0, "dead_lettered": 1, "expired": 2, "purged": 3}
+REASONS: Final = {"acked": 0, "dead_lettered": 1, "expired": 2, "purged": 3, "withdrawn": 4}
 #: The id of an event from a recurring schedule: name/generation/occurrence.
 OCCURRENCE: Final = re.compile(r"[^/]+/\d+/\d+")
 #: The settle reason for positions from a GROUPS record, which stores no reason.
-STATED: Final = 4
+STATED: Final = 5
 
 
 def take_log(tables: Tables, observation: Observation) -> None:
@@ -176,6 +176,11 @@ def _settle(tables: Tables, observation: Observation, log: int) -> None:
     )
 
 
+def _withdraw(tables: Tables, observation: Observation, log: int) -> None:
+    for start, stop in observation.seen["runs"]:
+        tables.withdrawn.setdefault(log, {}).update(dict.fromkeys(range(start, stop), observation))
+
+
 def _group(tables: Tables, observation: Observation, log: int) -> None:
     tables.begun.add(
         1,
@@ -205,6 +210,7 @@ _RECORDS: Final[dict[str, Callable[[Tables, Observation, int], None]]] = {
     "cancel": _cancel,
     "move": _move,
     "settle": _settle,
+    "withdraw": _withdraw,
     "group": _group,
     "epoch": _epoch,
     "carry": _carry,

@@ -199,6 +199,8 @@ class Tables:
     )
     #: The reason and history line of each stored dead letter, by original log, group and offset.
     letters: dict[tuple[int, str, int], tuple[str, int]] = field(default_factory=dict)
+    #: The WITHDRAW record of each position, by log number.
+    withdrawn: dict[int, dict[int, Observation]] = field(default_factory=dict)
     #: The begin and end markers, by log number.
     begins: dict[int, Observation] = field(default_factory=dict)
     ends: dict[int, Observation] = field(default_factory=dict)
