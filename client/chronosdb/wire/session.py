@@ -150,5 +150,6 @@ class Session:
 def _may_be_large(body: bytes) -> bool:
     # The second byte is the tag only after a one-byte array header, which all messages use. With a
     # longer header, a small message could pose as a large one.
-    tag = body[2] if body[1] == 0xCC else body[1]  # From 128 on, a marker byte precedes it.
+    width = {0xCC: 1, 0xCD: 2}.get(body[1])  # From 128 on, a marker byte precedes it.
+    tag = body[1] if width is None else int.from_bytes(body[2 : 2 + width])
     return body[0] & 0xF0 == 0x90 and tag in m.LARGE_TAGS

@@ -193,7 +193,7 @@ async def test_lists_tell_running_from_buffered_and_retrying(autojump_clock, sta
         await db.publish_many("t", [Event(payload=b"", message_id=f"e{n}") for n in range(400)])
         taken = [await anext(events) for _ in range(350)]
         for event in taken[3:]:
-            await event.nack(HOUR_S, f"bad {event.message_id}")
+            await event.nack(HOUR_S, f"bad {event.message_id}", error=ValueError("x" * 2000))
         names = [event.message_id for event in taken]
         assert await listed(db, "running") == sorted(names[:3])
         assert await listed(db, "retrying") == sorted(names[3:])

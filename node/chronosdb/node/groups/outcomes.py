@@ -25,7 +25,7 @@ _STATES: Final[dict[int, str]] = {
     SettleReason.WITHDRAWN: "withdrawn",
 }
 #: Beyond this much text in one response, older failures lose their tracebacks.
-_TRACEBACK_BYTES: Final = 4 * 1024 * 1024
+_TRACEBACK_BYTES: Final = 2 * 1024 * 1024
 
 
 def next_retries(leader: Partition, group: str, start: int, limit: int) -> RetryRows:

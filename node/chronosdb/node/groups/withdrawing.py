@@ -96,9 +96,12 @@ class Withdrawer:
                     held.add(name)
             await holders.inquire(release=not dry_run)
             topic = leader.id.topic
-            kafka = {info.group for info in self._broker.groups(topic) if info.mode == KAFKA_MODE}
-            ack_timeout_ms = self._broker.retry_policy(topic).ack_timeout_ms
-            plan = leader.withdrawals.plan(positions, ack_timeout_ms, kafka)
+            groups, policy = self._broker.groups(topic), self._broker.retry_policy(topic)
+            kafka = {info.group for info in groups if info.mode == KAFKA_MODE}
+            own = {info.group: policy.overridden(info.controls) for info in groups}
+            plan = leader.withdrawals.plan(
+                positions, lambda name: own.get(name, policy).ack_timeout_ms, kafka
+            )
             if dry_run:
                 for name, buffered in holders.unstarted(positions):
                     plan.by_group.setdefault(name, RunSet()).add(*buffered)

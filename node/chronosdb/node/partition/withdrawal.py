@@ -11,7 +11,7 @@ still hold, and withdraws none of those for one ack timeout.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Collection, Iterable
+from collections.abc import AsyncIterator, Callable, Collection, Iterable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from typing import Final
@@ -89,7 +89,9 @@ class Withdrawals:
             runs.remove(position, position + 1)
         return list(runs)
 
-    def plan(self, positions: RunSet, ack_timeout_ms: int, exempt: Collection[str]) -> Plan:
+    def plan(
+        self, positions: RunSet, ack_timeout_ms: Callable[[str], int], exempt: Collection[str]
+    ) -> Plan:
         """Work out the withdrawal of nearby positions. The `exempt` groups count as having started.
 
         Raises:
@@ -100,7 +102,7 @@ class Withdrawals:
         plan = Plan(RunSet() if exempt else positions.copy())
         for name in sorted(self._state.groups.keys() - exempt):
             fresh = _common(positions, self.untouched(name, edges[0], edges[-1]))
-            self._check_leases(name, fresh, ack_timeout_ms)
+            self._check_leases(name, fresh, ack_timeout_ms(name))
             if fresh:
                 plan.by_group[name] = fresh
             unstarted = RunSet([*fresh, *_unstarted(name, marks)])
@@ -141,8 +143,6 @@ class Withdrawals:
 
     def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
         end, since_ms = self._lost.get(name, (0, 0))
-        if (queue := self._dispatcher.queue(name)) is not None:
-            ack_timeout_ms = queue.policy.ack_timeout_ms
         left_ms = since_ms + ack_timeout_ms - self._clock.monotonic_ms()
         if left_ms > 0 and fresh.overlaps(0, end):
             raise Overloaded(
