@@ -248,3 +248,18 @@ async def test_publishes_follow_the_leader(tmp_path: Path, on_loop) -> None:
 
     async with cluster.running():
         await with_client(cluster.servers, work, timeout=60)
+
+
+async def test_a_replacement_has_one_token_on_the_loop_and_past_it(
+    start_node: StartNode, on_loop
+) -> None:
+    def work(db: SyncClient) -> None:
+        put = partial(db.publish, "t", message_id="a", after=600, replace=True)
+        first = put(b"1", idempotency_key="one")
+        assert on_loop
+        borrow(db, on_loop)
+        assert put(b"1", idempotency_key="one") == first
+        assert put(b"2").offset > first.offset
+        assert [e.payload for e in db.pending("t") if e.message_id == "a"] == [b"2"]
+
+    await with_client((await start_node()).address, work)

@@ -19,6 +19,7 @@ from chronosdb.client.publishing.hooks import Publication, add_publish_hook
 from chronosdb.client.publishing.new_event import prepare_event
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
+from chronosdb.client.replay.tail import Tail
 from chronosdb.client.results import GroupEvent, PublishResult, StoredEvent, Story
 from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.time_warning import ImplausibleTimeWarning
@@ -111,6 +112,7 @@ __all__ = [
     "Story",
     "StreamFactory",
     "Subscription",
+    "Tail",
     "Timeout",
     "TlsError",
     "TopicInfo",

@@ -53,10 +53,16 @@ from chronosdb.client.publishing.columns import check_events
 from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
-from chronosdb.client.publishing.publisher import partition_finder, partition_of, publish_events
+from chronosdb.client.publishing.publisher import (
+    partition_finder,
+    partition_of,
+    publish_events,
+    replace_call,
+)
 from chronosdb.client.publishing.shared_frames import SharedFrames
-from chronosdb.client.replay.options import check_follow, check_speed, replay_options
+from chronosdb.client.replay.options import ReplayOptions, check_follow, check_speed, replay_options
 from chronosdb.client.replay.replay import Replay
+from chronosdb.client.replay.tail import Tail, open_tail
 from chronosdb.client.results import GroupEvent, PublishResult, StoredEvent, Story
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.time_warning import warn_if_implausible
@@ -220,6 +226,7 @@ class Client:
         expires_after: Duration | None = None,
         acks: str | None = None,
         replace: bool = False,
+        idempotency_key: str | None = None,
     ) -> PublishResult:
         """Publish one event, and return once it is on disk.
 
@@ -241,6 +248,9 @@ class Client:
                 replicas, or "all" of them. Defaults to the topic's setting.
             replace: Store the event even if `message_id` is in use, and atomically cancel the
                 earlier event if it is still pending. Pass the same `key` as before.
+            idempotency_key: With `replace`, a name for this call. Repeating the call with the same
+                name and `message_id` within the dedup window returns the first result, and changes
+                nothing.
 
         Raises:
             TypeError: both `at` and `after` or both expiry arguments are given, or a datetime is
@@ -261,8 +271,11 @@ class Client:
             expires_after=expires_after,
             now_ms=self._seams.now_ms,
         )
-        if replace:
-            return (await self.publish_many(topic, [event], acks=acks, replace=True))[0]
+        if replace or idempotency_key is not None:
+            [result] = await self.publish_many(
+                topic, [event], acks=acks, replace=replace, idempotency_key=idempotency_key
+            )
+            return result
         if not publish_hooks:
             return await self._publish_event(check_name("topic", topic), event, check_acks(acks))
         with hooked(Publication(check_name("topic", topic), [event])) as call:
@@ -290,13 +303,19 @@ class Client:
         return result
 
     async def publish_many(
-        self, topic: str, events: Iterable[Event], *, acks: str | None = None, replace: bool = False
+        self,
+        topic: str,
+        events: Iterable[Event],
+        *,
+        acks: str | None = None,
+        replace: bool = False,
+        idempotency_key: str | None = None,
     ) -> list[PublishResult]:
         """Publish several events, and return one result per event, in order.
 
         The call is not atomic. Events are sent in per-partition batches of up to 1 MiB, and each
-        batch is stored atomically. After an error, retry with the same message ids. `acks` and
-        `replace` are as for `publish`.
+        batch is stored atomically. After an error, retry with the same message ids. `acks`,
+        `replace` and `idempotency_key` are as for `publish`.
 
         If a batch fails, the error's `details` hold indices into `events`: "stored" (of which
         "duplicates" were stored before) and "unknown". The other events were not stored.
@@ -308,17 +327,18 @@ class Client:
         check_name("topic", topic)
         acks_level = check_acks(acks)
         batch = list(events)
+        call_id = replace_call(replace, idempotency_key, self._ids)
         if not (publish_hooks and batch):
-            return await self._publish_many(topic, batch, acks=acks_level, replace=replace)
+            return await self._publish_many(topic, batch, acks=acks_level, call_id=call_id)
         check_events(batch)
         with hooked(Publication(topic, batch)) as call:
             call.results = results = await self._publish_many(
-                topic, call.events, acks=acks_level, replace=replace
+                topic, call.events, acks=acks_level, call_id=call_id
             )
         return results
 
     async def _publish_many(
-        self, topic: str, batch: Sequence[Event], *, acks: int | None, replace: bool = False
+        self, topic: str, batch: Sequence[Event], *, acks: int | None, call_id: bytes | None = None
     ) -> list[PublishResult]:
         # A wrong unit affects all events alike, so the first stands for the rest.
         if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
@@ -331,7 +351,7 @@ class Client:
             self._ids,
             shared=self._shared,
             acks=acks,
-            replace=replace,
+            call_id=call_id,
         )
 
     @asynccontextmanager
@@ -624,6 +644,23 @@ class Client:
             speed=check_speed(speed),
             places=options.places(token),
         )
+
+    @asynccontextmanager
+    async def tail(self, topic: str) -> AsyncIterator[Tail]:
+        """Yield a `Tail` of the events that fire from now on, without joining a group.
+
+        "Now" is the end of each partition when the block is entered, so no clock is involved, and
+        an event published inside the block is never missed.
+
+        Raises:
+            NotFound: no such topic.
+        """
+        options = ReplayOptions(check_name("topic", topic), "fired", None, None, None, None)
+        partitions = (await self._topics.describe(topic)).partitions
+        async with open_tail(
+            self._cluster, self._tasks, lambda: next(self._streams), options, partitions
+        ) as events:
+            yield events
 
     # ---- consuming ---------------------------------------------------------------------------
 

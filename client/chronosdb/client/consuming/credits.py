@@ -1,8 +1,8 @@
 """Credit-based flow control for one subscription across one or more nodes.
 
 A credit lets a node send one event, and can be reused once that event is acked or nacked. The total
-is fixed, which bounds the client's buffer. Credits are split evenly between the nodes. If there are
-fewer credits than nodes, the nodes take turns.
+bounds the client's buffer. Credits are split evenly between the nodes. If there are fewer credits
+than nodes, the nodes take turns.
 """
 
 from __future__ import annotations
@@ -47,7 +47,8 @@ class Credits:
     """A subscription's flow-control credits, tracked per node. A credit allows one unacked event.
 
     Invariant: credits granted to nodes, events buffered and events held by the application total at
-    most `capacity`. Held events count even after their node is removed.
+    most `capacity`, or else it was lowered and nothing is granted until they do. Held events count
+    even after their node is removed.
     """
 
     __slots__ = ("_accounts", "_rotation", "buffered", "capacity", "granted", "held")
@@ -75,7 +76,7 @@ class Credits:
     @property
     def starved(self) -> bool:
         """Whether some node has no flow-control credits and could be given unused ones."""
-        if len(self._accounts) < 2 or self.buffered + self.held == self.capacity:
+        if len(self._accounts) < 2 or self.buffered + self.held >= self.capacity:
             return False
         return any(not account.available for account in self._accounts)
 
@@ -106,7 +107,8 @@ class Credits:
         split evenly between the nodes.
         """
         count = len(self._accounts)
-        return (self.capacity - self.held + (account.slot - self._rotation) % count) // count
+        free = max(0, self.capacity - self.held)
+        return (free + (account.slot - self._rotation) % count) // count
 
     def attach(self, account: NodeCredits) -> int:
         """Reserve a node's initial flow-control credits, and return their number.
@@ -114,7 +116,7 @@ class Credits:
         Called when the consumer subscribes on that node. Each credit lets the node send one event.
         """
         assert account.granted == account.buffered == 0, "the account is already attached"
-        account.granted = min(self.share(account), self.spare)
+        account.granted = max(0, min(self.share(account), self.spare))
         self.granted += account.granted
         return account.granted
 

@@ -73,6 +73,11 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         return self._chunk.positions[self._index]
 
     @property
+    def since_ms(self) -> int:
+        """When the group was created or last reset, in epoch ms. A reset repeats positions."""
+        return self._chunk.since_ms
+
+    @property
     def attempt(self) -> int:
         """The number of this delivery attempt within the group, starting at 1.
 

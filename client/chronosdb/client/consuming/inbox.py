@@ -15,6 +15,7 @@ from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.leases import Leases
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.client.runtime.errors import to_error, to_failed
+from chronosdb.client.runtime.log import log
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.runtime.thread_safe_flag import ThreadSafeFlag
 from chronosdb.wire import messages as m
@@ -46,8 +47,9 @@ class Inbox:
         self._lease_s = 0.0
         #: Fires when the topic's ack timeout was shortened: leases need renewing sooner.
         self._shortened = Signal()
-        #: The number of application tasks that wait for an event.
+        #: The number of application tasks that wait for an event, and `_watcher` if it is set.
         self.waiting = 0
+        self._watcher: Callable[[], object] | None = None
         #: Whether the application found no event when it last asked. It may poll instead of waiting.
         self._unserved = False
         #: Set when the nodes may need to be told that the application is idle.
@@ -149,6 +151,15 @@ class Inbox:
             await self._changed.wait()
         finally:
             self.waiting -= 1
+
+    def watch(self, callback: Callable[[], object], *, ready: bool) -> None:
+        """Call `callback` once, when `wait` would return, or now if `ready`. Drop an earlier one."""
+        self.waiting += self._watcher is None
+        self._watcher, self._unserved = callback, False
+        self.maybe_idle.set()
+        if ready or self.leases.stale:
+            self.leases.stale = False
+            self._notify()
 
     def take(self, limit: int, now_s: float) -> list[Slice]:
         """Remove and return up to `limit` buffered deliveries that may be started now."""
@@ -284,3 +295,10 @@ class Inbox:
     def _notify(self) -> None:
         self._changed.set()
         self._changed = anyio.Event()
+        if self._watcher is not None:
+            watcher, self._watcher = self._watcher, None
+            self.waiting -= 1
+            try:
+                watcher()
+            except Exception:  # noqa: BLE001 - must not end the client
+                log.exception("the on_ready callback of a subscription failed")

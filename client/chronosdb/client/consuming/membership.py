@@ -205,6 +205,11 @@ class Membership:
         if self._inbox.credits.starved:
             self._starved.fire()
 
+    def resize(self, capacity: int, tasks: TaskGroup) -> None:
+        """Change the total of flow-control credits, and grant or recall the difference."""
+        self._inbox.credits.capacity = capacity
+        self._rebalance(tasks)
+
     # ---- node subscriptions ------------------------------------------------------------------
 
     async def _keep_subscriptions(self, tasks: TaskGroup) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, Self
@@ -13,7 +13,7 @@ from typing import Final, Self
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.arguments import check_count, span_ms
+from chronosdb.client.arguments import check_count, check_credits, span_ms
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import OPEN, Slice
 from chronosdb.client.consuming.claims import claim
@@ -55,6 +55,7 @@ class Subscription:
         self.interruptions = Interruptions(self, inbox, tasks)
         self._transactor = transactor
         self._membership = membership
+        self._tasks = tasks
         self._inbox = inbox
         self.supervised = False
         #: When the event loop last ran other tasks during a receive.
@@ -78,6 +79,33 @@ class Subscription:
         wait_s = math.inf if timeout is None else span_ms("timeout", timeout, MAX_DELAY_MS) / 1000
         taken = await self.next_slices(1, anyio.current_time() + wait_s)
         return Delivery(taken[0].chunk, taken[0].start, self) if taken else None
+
+    async def poll(
+        self, max_events: int = 500, *, on_ready: Callable[[], object] | None = None
+    ) -> DeliveryBatch:
+        """Return up to `max_events` deliveries that have already arrived, possibly none.
+
+        This serves an event loop of another kind. After a batch of fewer than `max_events`,
+        `on_ready` is called once, when there may be more or the subscription closes. It runs on the
+        client's event loop, so it should only wake the caller.
+        """
+        limit = check_count("max_events", max_events, 1, MAX_CREDITS)
+        inbox, now_s = self._inbox, anyio.current_time()
+        if self.interruptions.held:
+            self.interruptions.resume()
+        inbox.check()
+        granted = taken = [] if inbox.closed else self._take(limit, now_s)
+        if any(part.chunk.suspicion for part in taken):
+            granted = await self._claim(taken, now_s + _CLAIM_GRACE_S)
+        batch = DeliveryBatch(self, granted)
+        if len(batch) < limit:
+            more = bool(taken and (inbox.credits.buffered or inbox.closed))
+            inbox.watch(on_ready or (lambda: None), ready=more)
+        return batch
+
+    def set_credits(self, credits: int) -> None:  # noqa: A002 - as in `Client.consume`
+        """Change the limit of events in flight. Events that have already arrived stay."""
+        self._membership.resize(check_credits(credits), self._tasks)
 
     def close(self) -> None:
         """End the iteration, and return the buffered events to the group.

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from array import array
-from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
+from hashlib import blake2b
 from itertools import chain, repeat
-from typing import Final, NamedTuple, TypeAlias
+from typing import Final, NamedTuple
 
+from chronosdb.client.arguments import check_text
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
@@ -35,8 +36,7 @@ from chronosdb.wire.messages.events import states_of
 
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
-#: The tokens of replace requests, by partition count and index of the request's first event.
-_Tokens: TypeAlias = Mapping[tuple[int, int], bytes]
+_KEY_CHARS: Final = 256
 
 
 class _Piece(NamedTuple):
@@ -57,11 +57,12 @@ async def publish_events(
     *,
     shared: SharedFrames,
     acks: int | None,
-    replace: bool = False,
+    call_id: bytes | None = None,
 ) -> list[PublishResult]:
     """Publish `events` to their partitions, and return one result per event, in order.
 
-    Ids are assigned before the first attempt, so retries never store an event twice.
+    Ids are assigned before the first attempt, so retries never store an event twice. With a
+    `call_id` from `replace_call`, the events replace those that have their ids.
 
     Raises:
         NotFound: no such topic.
@@ -70,13 +71,10 @@ async def publish_events(
     if not events:
         return []
     columns = columns_of(events, new_ids)
-    tokens: _Tokens | None = None
-    if replace:
-        if any(event.message_id is None for event in events):
-            raise InvalidArgument("replace=True needs the message_id of every event to replace")
-        tokens = defaultdict(new_ids.token)
+    if call_id is not None and any(event.message_id is None for event in events):
+        raise InvalidArgument("replace=True needs the message_id of every event to replace")
     return await topics.routed(
-        topic, partial(_publish, cluster, topic, columns, acks, shared=shared, tokens=tokens)
+        topic, partial(_publish, cluster, topic, columns, acks, shared=shared, call_id=call_id)
     )
 
 
@@ -88,20 +86,20 @@ async def _publish(
     partitions: int,
     *,
     shared: SharedFrames,
-    tokens: _Tokens | None,
+    call_id: bytes | None,
 ) -> list[PublishResult]:
     pieces: list[_Piece] = []
     widest = columns.widest
     for number, group in columns.by_partition(partitions).items():
         nbytes = widest * len(group)
-        if tokens is None and nbytes <= SMALL_BATCH_BYTES:
+        if call_id is None and nbytes <= SMALL_BATCH_BYTES:
             small = SmallBatch(Partition(topic, number), partitions, acks, columns, group, nbytes)
             pieces.append(_Piece(number, group, small))
         else:
             pieces += (_Piece(number, indices) for indices in columns.cut(group))
-    requests = _requests(topic, partitions, columns, pieces, acks, tokens=tokens)
+    requests = _requests(topic, partitions, columns, pieces, acks, call_id=call_id)
     # A retry can overtake a pipelined request, and the last replacement of an id must win.
-    one_by_one = tokens is not None and len(set(columns.ids)) < len(columns.ids)
+    one_by_one = call_id is not None and len(set(columns.ids)) < len(columns.ids)
     outcomes: list[m.Published | ChronosError | None] = []
     try:
         responses = await cluster.call_all(
@@ -143,7 +141,7 @@ def _requests(
     pieces: Sequence[_Piece],
     acks: int | None,
     *,
-    tokens: _Tokens | None,
+    call_id: bytes | None,
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """Yield publish requests, encoding each only when it can be sent."""
     for piece in pieces:
@@ -152,8 +150,28 @@ def _requests(
             continue
         partition = Partition(topic, piece.partition)
         batch = memoryview(columns.encode(piece.indices))
-        token = b"" if tokens is None else tokens[partitions, piece.indices[0]]
+        token = b""
+        if call_id is not None:
+            token = replace_token(call_id, piece.indices[0], picked(columns.ids, piece.indices))
         yield partition, publish_request(partition, partitions, batch, acks, token), len(batch)
+
+
+def replace_call(replace: bool, idempotency_key: str | None, new_ids: IdGenerator) -> bytes | None:
+    """Return what identifies a replacing call and its repeats, or None if it does not replace."""
+    if idempotency_key is None:
+        return new_ids.token() if replace else None
+    if not (replace and check_text("idempotency_key", idempotency_key, _KEY_CHARS)):
+        raise InvalidArgument(
+            "idempotency_key must not be empty, and needs replace=True;"
+            " otherwise message_id alone makes a publish idempotent"
+        )
+    return idempotency_key.encode()
+
+
+def replace_token(call_id: bytes, first: int, ids: Iterable[bytes]) -> bytes:
+    """Return the token of the request that holds a call's events from index `first` on."""
+    content = b"\xff".join((b"%d" % first, *ids, b"", call_id))  # Ids are UTF-8, and not empty.
+    return blake2b(content, digest_size=16, person=b"replace").digest()
 
 
 def publish_request(

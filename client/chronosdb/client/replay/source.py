@@ -148,6 +148,11 @@ class Source:
         self._ended = False
         self._follows = True
 
+    def follow_from_end(self) -> None:
+        """Make a closed stream skip the events that were committed when it was last opened."""
+        self.opened(m.ReplayPlace(NO_CUT, self.first.until, 0, self.first.topic))
+        self._ended, self._follows = False, True
+
     def locate_request(self) -> m.LocateReplay:
         """Build the request that asks the leader for this stream's bounds and followers."""
         options = self._options

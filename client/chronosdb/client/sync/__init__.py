@@ -16,5 +16,6 @@ from __future__ import annotations
 
 from chronosdb.client.sync.client import SyncClient, connect
 from chronosdb.client.sync.consuming import SyncBatch, SyncDelivery, SyncSubscription
+from chronosdb.client.sync.tail import SyncTail
 
-__all__ = ["SyncBatch", "SyncClient", "SyncDelivery", "SyncSubscription", "connect"]
+__all__ = ["SyncBatch", "SyncClient", "SyncDelivery", "SyncSubscription", "SyncTail", "connect"]

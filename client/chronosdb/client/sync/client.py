@@ -21,6 +21,7 @@ from chronosdb.client.network.tls import Tls
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.new_event import new_event
+from chronosdb.client.publishing.publisher import replace_call
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.threads import new_lock
@@ -28,6 +29,7 @@ from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.client_thread import ClientThread, Connect
 from chronosdb.client.sync.consuming import SyncSubscription
 from chronosdb.client.sync.direct import DirectPublisher
+from chronosdb.client.sync.tail import SyncTail
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.client.transaction import Transaction
@@ -299,6 +301,12 @@ class SyncClient(SyncWrapper[Client]):
             yield SyncPublisher(self._bridge, sends)
 
     @contextmanager
+    def tail(self, topic: str) -> Iterator[SyncTail]:
+        """Yield an iterator of the events that fire from now on; see `Client.tail`."""
+        with self._bridge.enter(self._wrapped.tail(topic)) as events:
+            yield SyncTail(self._bridge, events)
+
+    @contextmanager
     def consume(
         self,
         topic: str,
@@ -378,6 +386,7 @@ class _OwningClient(SyncClient):
         expires_after: Duration | None = None,
         acks: str | None = None,
         replace: bool = False,
+        idempotency_key: str | None = None,
     ) -> PublishResult:
         connected = self._in_this_process()
         ids, seams = connected.client._ids, connected.client._seams  # noqa: SLF001 - not public
@@ -392,12 +401,14 @@ class _OwningClient(SyncClient):
             expires_after=expires_after,
             now_ms=seams.now_ms,
         )
-        if replace:
-            return self.publish_many(topic, [event], acks=acks, replace=True)[0]
+        call_id = replace_call(replace, idempotency_key, ids)
+        if event.message_id is None:
+            return self.publish_many(topic, [event], replace=True)[0]  # It reports the mistake.
+        publish, level = connected.direct.publish, check_acks(acks)
         if not publish_hooks:
-            return connected.direct.publish(check_name("topic", topic), event, check_acks(acks))
+            return publish(check_name("topic", topic), event, level, call_id)
         with hooked(Publication(check_name("topic", topic), [event])) as call:
-            call.results = [connected.direct.publish(topic, call.events[0], check_acks(acks))]
+            call.results = [publish(topic, call.events[0], level, call_id)]
         return call.results[0]
 
     @override

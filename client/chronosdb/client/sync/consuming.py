@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
 from functools import partial
 from types import TracebackType
@@ -77,6 +77,11 @@ class SyncDelivery:
         return self._delivery.position
 
     @property
+    def since_ms(self) -> int:
+        """When the group was created or last reset, in epoch ms. A reset repeats positions."""
+        return self._delivery.since_ms
+
+    @property
     def attempt(self) -> int:
         """The number of this delivery attempt within the group, starting at 1."""
         return self._delivery.attempt
@@ -101,11 +106,11 @@ class SyncDelivery:
 
     def ack_nowait(self) -> None:
         """Acknowledge the event without waiting for the node; see `Delivery.ack_nowait`."""
-        self._on_loop(self._delivery.ack_nowait)
+        _on_loop(self._bridge, self._delivery.ack_nowait)
 
     def release(self) -> None:
         """Return the event to the group for immediate redelivery, without counting a failure."""
-        self._on_loop(self._delivery.release)
+        _on_loop(self._bridge, self._delivery.release)
 
     def dead_letter(self, reason: str = "", *, error: BaseException | None = None) -> None:
         """Move the event to the dead-letter topic; see `Delivery.dead_letter`."""
@@ -153,12 +158,6 @@ class SyncDelivery:
 
     def __repr__(self) -> str:
         return f"Sync{self._delivery!r}"
-
-    def _on_loop(self, function: Callable[[], None]) -> None:
-        async def call() -> None:
-            function()
-
-        self._bridge.call(call)
 
 
 class SyncBatch:
@@ -230,6 +229,27 @@ class SyncSubscription:
         delivery = self._bridge.call(partial(self._subscription.receive, timeout))
         return None if delivery is None else SyncDelivery(self._bridge, delivery)
 
+    def poll(
+        self, max_events: int = 500, *, on_ready: Callable[[], object] | None = None
+    ) -> SyncBatch:
+        """Return the deliveries that have already arrived; see `Subscription.poll`."""
+        batch = self._bridge.call(partial(self._subscription.poll, max_events, on_ready=on_ready))
+        return SyncBatch(self._bridge, batch)
+
+    def ack_nowait(self, events: Iterable[SyncDelivery]) -> None:
+        """Acknowledge several events, for the cost of one `SyncDelivery.ack_nowait`."""
+        deliveries = [event._delivery for event in events]  # noqa: SLF001 - not public
+
+        def ack() -> None:
+            for delivery in deliveries:
+                delivery.ack_nowait()
+
+        _on_loop(self._bridge, ack)
+
+    def set_credits(self, credits: int) -> None:  # noqa: A002 - as in `Client.consume`
+        """Change the limit of events in flight; see `Subscription.set_credits`."""
+        _on_loop(self._bridge, partial(self._subscription.set_credits, credits))
+
     def close(self) -> None:
         """End the iteration. Safe in signal handlers and any thread; see `Subscription.close`."""
         self._subscription.close()
@@ -248,3 +268,10 @@ class SyncSubscription:
 
         while (batch := self._bridge.call(following)) is not None:
             yield SyncBatch(self._bridge, batch)
+
+
+def _on_loop(bridge: Bridge, function: Callable[[], None]) -> None:
+    async def call() -> None:
+        function()
+
+    bridge.call(call)

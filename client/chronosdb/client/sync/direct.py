@@ -13,7 +13,7 @@ from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.network.loan import Loan
 from chronosdb.client.publishing.auto_batching import Destination, FirstAttempt, row_of
-from chronosdb.client.publishing.publisher import partition_of, results
+from chronosdb.client.publishing.publisher import partition_of, replace_token, results
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.threads import has_greenlets
 from chronosdb.client.sync.bridge import Bridge
@@ -28,33 +28,47 @@ class DirectPublisher:
     def __init__(self, bridge: Bridge, client: Client) -> None:
         self._bridge = bridge
         self._publish = client._publish_event  # noqa: SLF001 - not part of the public API
+        self._publish_many = client._publish_many  # noqa: SLF001 - likewise
         self._cluster = client._cluster  # noqa: SLF001 - likewise
         #: The latest loan of each node, by its address in the leader cache. It may have ended.
         self._loans: dict[str, tuple[Connection, Loan]] = {}
 
-    def publish(self, topic: str, event: Event, acks: int | None) -> PublishResult:
-        """Publish an event that has an id. Errors are as for `Client.publish`."""
+    def publish(
+        self, topic: str, event: Event, acks: int | None, call_id: bytes | None
+    ) -> PublishResult:
+        """Publish an event that has an id, replacing if there is a `call_id`; see `Client.publish`."""
+        assert event.message_id is not None
         first = None
         if leaders := self._cluster.leaders.peek(topic):
             number = partition_of(event, len(leaders))
             connection, loan = self._loans.get(leaders[number], (None, None))
             if connection and loan and not loan.is_ending and self._bridge.can_wait:
                 batch = memoryview(encode_single(row_of(event)))
-                outcome = loan.call(
-                    m.Publish(loan.reply.request, topic, number, batch, acks, len(leaders))
-                )
+                target = loan.reply.request, topic, number, batch
+                if call_id is None:
+                    outcome = loan.call(m.Publish(*target, acks, len(leaders)))
+                else:
+                    token = replace_token(call_id, 0, [event.message_id.encode()])
+                    outcome = loan.call(m.Replace(*target, token, acks, len(leaders)))
                 if isinstance(outcome, m.Published):
-                    assert event.message_id is not None
                     return results([event.message_id], number, outcome)[0]
                 if outcome is not None:
                     to = Destination(Partition(topic, number), len(leaders), acks)
                     first = FirstAttempt(to, (connection, outcome))
-        return self._bridge.call(partial(self._on_loop, topic, event, acks, first))
+        return self._bridge.call(partial(self._on_loop, topic, event, acks, first, call_id))
 
     async def _on_loop(
-        self, topic: str, event: Event, acks: int | None, first: FirstAttempt | None
+        self,
+        topic: str,
+        event: Event,
+        acks: int | None,
+        first: FirstAttempt | None,
+        call_id: bytes | None,
     ) -> PublishResult:
-        result = await self._publish(topic, event, acks, first)
+        if call_id is None:
+            result = await self._publish(topic, event, acks, first)
+        else:  # The token is that of any first attempt, so the node replaces only once.
+            [result] = await self._publish_many(topic, [event], acks=acks, call_id=call_id)
         # A greenlet that blocked in a socket call would stop all others.
         if not has_greenlets():
             connection = self._cluster.open(Partition(topic, result.partition))
