@@ -87,6 +87,13 @@ groups:
           severity: warning
         annotations:
           summary: "A consumer group keeps a log from shrinking to its retention. Run `chronos cluster status` for details."
+      - alert: ChronosDBLookAheadFull
+        expr: max without (instance, worker) (chronosdb_problem{kind="look_ahead_full"}) > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A keyed or fair group has too many waiting events. Run `chronos cluster status` for details."
       - alert: ChronosDBDiskFilling
         expr: max without (instance, worker) (chronosdb_problem{kind="disk_filling"}) > 0
         for: 15m

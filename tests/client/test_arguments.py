@@ -71,7 +71,7 @@ def test_invalid_start_is_rejected(start: Any) -> None:
 
 def test_mode_must_be_known() -> None:
     assert [a.check_mode("ordered"), a.check_mode("shared")] == ["ordered", "shared"]
-    with pytest.raises(InvalidArgument, match="'shared' or 'keyed', not 'both'"):
+    with pytest.raises(InvalidArgument, match="'keyed' or 'fair', not 'both'"):
         a.check_mode("both")
 
 

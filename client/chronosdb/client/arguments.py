@@ -30,7 +30,7 @@ from chronosdb.wire.limits import (
 from chronosdb.wire.times import is_now
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
-MODES: Final = ("ordered", "shared", "keyed")
+MODES: Final = ("ordered", "shared", "keyed", "fair")
 STARTS: Final = ("earliest", "latest")
 #: Acknowledgement levels, indexed by their wire value.
 ACKS: Final = ("leader", "quorum", "all")
@@ -149,9 +149,11 @@ def check_safety(replication: object, min_insync: object, acks: object) -> dict[
 
 
 def check_mode(mode: object) -> str:
-    """Validate a group's delivery mode: "ordered", "shared" or "keyed"."""
+    """Validate a group's delivery mode: "ordered", "shared", "keyed" or "fair"."""
     if mode not in MODES:
-        raise InvalidArgument(f"mode must be 'ordered', 'shared' or 'keyed', not {_shown(mode)}")
+        raise InvalidArgument(
+            f"mode must be 'ordered', 'shared', 'keyed' or 'fair', not {_shown(mode)}"
+        )
     return str(mode)
 
 

@@ -687,7 +687,7 @@ class Client:
             credits: The maximum number of events in flight, buffered or being processed.
             mode: "ordered" assigns each partition to one member at a time; "shared" delivers each
                 event to any member; "keyed" does too, but only after the previous event of the same
-                key was acked, dead-lettered or expired.
+                key was acked, dead-lettered or expired; "fair" is "shared" with keys taking turns.
             start: Where a new group starts: "earliest", "latest", an aware datetime or epoch ms.
             max_runtime: How many seconds a lease is renewed inside `async with event:`. After that,
                 the attempt has failed. The default is ten ack timeouts, and the minimum is one.

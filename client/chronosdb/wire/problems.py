@@ -26,6 +26,7 @@ class ProblemKind(Enum):
     UNDER_REPLICATED = "warning", "5m", "A partition has fewer in-sync replicas than configured."
     SINGLE_REPLICA = "warning", "15m", "A topic has one replica in a cluster of several nodes."
     LOG_PINNED = "warning", "15m", "A consumer group keeps a log from shrinking to its retention."
+    LOOK_AHEAD_FULL = "warning", "15m", "A keyed or fair group has too many waiting events."
     DISK_FILLING = "warning", "15m", "A disk is nearly full, and a topic has unlimited retention."
     CERTIFICATE_EXPIRING = "warning", "15m", "A node's TLS certificate expires soon."
     CERTIFICATE_NOT_RELOADED = "warning", "5m", "A node's TLS files have changed but are unusable."

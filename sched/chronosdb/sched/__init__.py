@@ -8,9 +8,11 @@ from chronosdb.sched.assign import assign
 from chronosdb.sched.catch_up import CatchUp, Wanted, wanted
 from chronosdb.sched.cursor import Cursor
 from chronosdb.sched.errors import CorruptStateError, PolicyError, RecurrenceError, SchedError
+from chronosdb.sched.fair import FairQueue
 from chronosdb.sched.group import Failure, Grant, GroupQueue
 from chronosdb.sched.keyed import KeyedQueue
 from chronosdb.sched.lease import Lease, LeaseTable, Stage
+from chronosdb.sched.look_ahead import LookAheadQueue
 from chronosdb.sched.pending import PendingSet
 from chronosdb.sched.quota import Demand, Limits, Quota, Share
 from chronosdb.sched.recurrence import Recurrence
@@ -30,12 +32,14 @@ __all__ = [
     "Cursor",
     "Demand",
     "Failure",
+    "FairQueue",
     "Grant",
     "GroupQueue",
     "KeyedQueue",
     "Lease",
     "LeaseTable",
     "Limits",
+    "LookAheadQueue",
     "PendingSet",
     "PolicyError",
     "Quota",

@@ -2,16 +2,16 @@
 
 A key's *head* is its first unsettled event. Only heads and events without a key are delivered. The
 next event becomes the head once the previous one is durably settled, so a new leader finds the same
-heads by reading keys from the group's cursor onwards. Nothing about keys is stored.
+heads by reading keys from the group's cursor onwards.
 """
 
 from __future__ import annotations
 
-import hashlib
 import struct
 from typing import TYPE_CHECKING, Final
 
-from chronosdb.sched.group import Failure, GroupQueue
+from chronosdb.sched.group import Failure
+from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened
 from chronosdb.sched.runs import RunSet
 
 if TYPE_CHECKING:
@@ -26,33 +26,25 @@ if TYPE_CHECKING:
 #: No more keys are read while this many have a head, or this many events wait behind heads.
 KEYS_MAX: Final = 65_536
 BLOCKED_MAX: Final = 262_144
-#: Keys are read this many at a time, and only while fewer events than this are ready.
-_READ_AHEAD: Final = 1024
-#: Longer keys are kept as a digest of this size.
-_KEY_BYTES: Final = 16
 _POSITION: Final = struct.Struct("q")
 
 
-class KeyedQueue(GroupQueue):
-    """A `GroupQueue` that withholds each event until the earlier events of its key are settled.
+class KeyedQueue(LookAheadQueue):
+    """A queue that withholds each event until the earlier events of its key are settled."""
 
-    The caller passes the keys of the events that `keys_wanted` names to `add_keys`.
-    """
-
-    __slots__ = ("_behind", "_blocked", "_duplicates", "_heads", "_ready", "_scanned")
+    __slots__ = ("_behind", "_blocked", "_duplicates", "_heads", "_ready")
 
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
     ) -> None:
         # Saved retries need not wait for their keys: they were delivered, so they are heads.
         super().__init__(policy, cursor, retries)
-        # Invariant: each unsettled position below this has no key, or is in `_heads` or `_behind`.
-        self._scanned = cursor.low
+        # Invariant: each unsettled position that was read has no key, or is here or in `_behind`.
         self._heads: dict[int, bytes] = {}
         # For each key that has a head, the packed positions that follow it.
         self._behind: dict[bytes, bytearray] = {}
         self._blocked = 0
-        # The fresh positions that may be delivered. `_fresh` stays put; `_ahead` has all the taken.
+        # The fresh positions that may be delivered.
         self._ready = RunSet()
         # Positions that one member acked late while another still holds a lease on them.
         self._duplicates: set[int] = set()
@@ -63,18 +55,8 @@ class KeyedQueue(GroupQueue):
         return self.is_full or not self._room()
 
     def keys_wanted(self, first: int, end: int) -> Run | None:
-        """Return the next events whose keys are needed, among the stored ones, `[first, end)`."""
-        if len(self._ready) >= _READ_AHEAD or not (room := self._room()):
-            return None
-        start = self._cursor.next_unsettled(max(first, self._scanned))
-        return (start, min(end, start + min(room, _READ_AHEAD))) if start < end else None
-
-    def add_keys(self, start: int, keys: Sequence[bytes | None]) -> None:
-        """Record the keys of consecutive events, the first of which is numbered `start`."""
-        self._scanned = start + len(keys)
-        for run in self._cursor.unsettled(start, self._scanned):
-            for position in range(*run):
-                self._add(position, keys[position - start])
+        """Return the next events whose keys are needed; none while many events are ready."""
+        return None if len(self._ready) >= READ_STEP else super().keys_wanted(first, end)
 
     def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:
         """Record an ack. If it comes from the consumer `member`, others keep their leases.
@@ -105,10 +87,13 @@ class KeyedQueue(GroupQueue):
     def _room(self) -> int:
         return min(KEYS_MAX - len(self._heads), BLOCKED_MAX - self._blocked)
 
+    def _add_run(self, start: int, keys: Sequence[bytes | None]) -> None:
+        for position, key in enumerate(keys, start):
+            self._add(position, key)
+
     def _add(self, position: int, key: bytes | None) -> None:
         if key is not None:
-            if len(key) > _KEY_BYTES:
-                key = hashlib.blake2b(key, digest_size=_KEY_BYTES).digest()
+            key = shortened(key)
             if key in self._behind:
                 self._behind[key] += _POSITION.pack(position)
                 self._blocked += 1

@@ -53,7 +53,7 @@ async def test_a_pause_survives_a_crash_and_a_reset_and_uses_no_attempts(clock):
         assert [(d.message_id, d.attempt) for d in await later.drain(10)] == [("a", 1)]
 
 
-@pytest.mark.parametrize("mode", ["ordered", "shared", "keyed"])
+@pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
 async def test_a_pause_takes_back_buffered_events_and_lets_running_ones_finish(clock, mode):
     worker, started = Worker(), []
 

@@ -52,7 +52,8 @@ Start: TypeAlias = str | int
     type=click.Choice(MODES),
     help="ordered: each partition is delivered to one group member at a time. shared: any member"
     " can receive any event. keyed: like shared, but the events of one key come one at a time,"
-    " in order. HTTP consumers need shared or keyed.  [default: the mode of the group, or ordered if it is new]",
+    " in order. fair: like shared, but keys take turns. HTTP consumers cannot use ordered."
+    "  [default: the mode of the group, or ordered if it is new]",
 )
 @click.option(
     "--start",

@@ -165,6 +165,8 @@ def show(app: App, topic: str, name: str) -> None:
     ]
     if info.unknown:
         details.append(("unknown", f"partitions {', '.join(map(str, info.unknown))}: no response"))
+    if full := [str(row.partition) for row in info.partitions if row.look_ahead_full]:
+        details.append(("look-ahead", f"full in partitions {', '.join(full)}: later events wait"))
     app.output.key_values(details)
     app.output.text([""])
     app.output.table(

@@ -15,7 +15,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound
 from chronosdb.wire.limits import MAX_CREDITS
 
 
@@ -151,6 +151,8 @@ class NodeSubscription:
                 attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
                 self._inbox.receive(Chunk(message, attachment))
 
+        if self._options.mode == "fair" and attachment.connection.welcome.feature_level < 2:
+            raise Conflict("a fair group needs feature level 2: upgrade ChronosDB on the nodes")
         # Set up first: deliveries can arrive in the same read as the confirmation.
         self.attachment = attachment
         granted = 0 if self._inbox.closing.is_set else self._inbox.credits.attach(self.account)

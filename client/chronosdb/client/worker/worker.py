@@ -39,6 +39,7 @@ _MAX_CONCURRENCY: Final = 10_000
 _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
 #: The default number of events that are buffered besides those being handled.
 _PREFETCH: Final = 256
+_FAIR_PREFETCH: Final = 8
 #: Buffered events can start in a burst, so a handler with a `group_rate` buffers only this long.
 _GROUP_RATE_BUFFER_S: Final = 0.1
 #: By default, a handler may lose all its threads once, and this many more.
@@ -136,6 +137,8 @@ class Worker:
         lost = concurrency + _SPARE_THREADS if max_lost_threads is None else max_lost_threads
         check_count("max_lost_threads", lost, 0, 2 * _MAX_CONCURRENCY)
         prefetch = min(_PREFETCH, math.ceil(rate or _PREFETCH))
+        if mode == "fair":  # A key that has just appeared waits behind the buffer.
+            prefetch = min(prefetch, max(concurrency, _FAIR_PREFETCH))
         if group_rate is not None:
             check_control("rate", group_rate, "group_rate")
             prefetch = min(prefetch, int(group_rate * _GROUP_RATE_BUFFER_S))

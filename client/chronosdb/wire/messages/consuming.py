@@ -63,7 +63,7 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     subscription: SubscriptionId
     topic: Name
     group: Name
-    mode: Annotated[str, Meta(pattern=r"^(ordered|shared|keyed)\Z")]
+    mode: Annotated[str, Meta(pattern=r"^(ordered|shared|keyed|fair)\Z")]
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     credits: Credits
     member: Annotated[str, Meta(max_length=MAX_MEMBER_CHARS)] = ""

@@ -62,6 +62,8 @@ class GroupPartition(Struct, frozen=True, array_like=True):
         lag: The number of fired events that the group has not finished with.
         lag_ms: The time since the first unfinished event was due.
         since_ms: When the group was created or last reset, in epoch ms.
+        look_ahead_full: Whether a keyed or fair group is at its memory limit for waiting events,
+            so that later events wait whatever their key.
     """
 
     partition: int
@@ -72,6 +74,7 @@ class GroupPartition(Struct, frozen=True, array_like=True):
     leased: int
     retrying: int
     since_ms: int
+    look_ahead_full: bool = False
 
 
 class GroupMember(Struct, frozen=True, array_like=True):
@@ -205,7 +208,7 @@ class CreateGroup(Request[ControlsReply], frozen=True, array_like=True, tag=361)
 
     topic: Name
     group: Name
-    mode: Annotated[str, Meta(pattern=r"^(ordered|shared|keyed|kafka)\Z")] | None
+    mode: Annotated[str, Meta(pattern=r"^(ordered|shared|keyed|fair|kafka)\Z")] | None
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     handler_rate: float | None = None
 

@@ -53,6 +53,7 @@ from chronosdb.node.groups.steering import Steering
 from chronosdb.node.groups.stories import Stories
 from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
+from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
 from chronosdb.node.monitoring.history import Histories
@@ -206,6 +207,7 @@ class Node:
         self.service = self._health.service = Service(backend, self._authenticator(mode, backend))
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
         scrubber = self._scrubber(mode, overview)
+        overview.add_check(partial(look_ahead_problems, broker))
         if (files := self._tls.files) is not None:
             overview.add_check(
                 partial(certificate_problems, files, self._env.clock, identity.node_id)

@@ -1,6 +1,6 @@
 """The group members attached to this node, and the partitions that deliver to each.
 
-An `ordered` group assigns each partition to one member (see `Owners`); a `shared` or `keyed` group
+An `ordered` group assigns each partition to one member (see `Owners`); any other group
 delivers every partition to all members. In a cluster a member attaches to several nodes, and this
 module covers only the partitions that this node currently leads.
 """
@@ -173,7 +173,7 @@ class Consumers:
 
     def _open_group(self, partition: Partition, group: str, mode: str) -> None:
         policy = self._broker.retry_policy(partition.id.topic)
-        partition.dispatcher.open_group(group, policy, keyed=mode == "keyed")
+        partition.dispatcher.open_group(group, policy, mode=mode)
         self.on_opened(partition, group)
 
     def partitions(self, key: GroupKey) -> list[Partition]:

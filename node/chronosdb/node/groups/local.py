@@ -143,6 +143,7 @@ def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
         at.leased,
         at.retrying,
         at.since_ms,
+        at.look_ahead_full,
     )
 
 

@@ -103,5 +103,5 @@ def pull_mode(group: str, mode: str) -> PullMode:
             return known
     raise Conflict(
         f"group {group!r} has the mode {mode!r}, which assigns partitions to connected consumers;"
-        " pull from a 'shared' group, or a 'keyed' one to keep each key's order"
+        " pull from a 'shared' or 'fair' group, or a 'keyed' one to keep each key's order"
     )

@@ -54,6 +54,8 @@ class Puller:
         """Lease events as soon as there are any, or return none after `request.wait_ms`."""
         key = (request.topic, request.group)
         await self._prepare(request.topic)
+        if request.mode == "fair":  # An older node cannot decode this mode.
+            require_level(self._metadata.view, FeatureLevel.V2, "a fair group")
         with suppress(NotFound):
             group = await self._broker.lookup(partial(self._broker.group, *key))
             mode = pull_mode(request.group, group.mode)

@@ -31,7 +31,16 @@ from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.sched import Failure, GroupQueue, KeyedQueue, RetryPolicy, RetryRows, RunSet
+from chronosdb.sched import (
+    Failure,
+    FairQueue,
+    GroupQueue,
+    KeyedQueue,
+    LookAheadQueue,
+    RetryPolicy,
+    RetryRows,
+    RunSet,
+)
 from chronosdb.wal import CorruptRecord
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
@@ -56,6 +65,8 @@ _COMMIT_MS: Final = 5000
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
+#: The modes that have a queue of their own.
+_QUEUES: Final[dict[str, type[GroupQueue]]] = {"keyed": KeyedQueue, "fair": FairQueue}
 
 
 @dataclass(frozen=True, slots=True)
@@ -89,6 +100,8 @@ class Progress:
     dead_letters: int = 0
     #: Whether deliveries are paused because too many retries, dead letters or keyed events wait.
     is_paused: bool = False
+    #: Whether a keyed or fair group cannot read the keys of further events.
+    look_ahead_full: bool = False
 
 
 @dataclass(slots=True)
@@ -101,12 +114,14 @@ class _Group:
     #: The topic's retry policy, and the group's settings that override it in `queue.policy`.
     policy: RetryPolicy
     settings: Mapping[str, int] = field(default_factory=dict)
+    mode: str = "shared"
     #: None unless the group is paused or limited.
     gate: Gate | None = None
     #: The members that receive this partition; at most one in an ordered group.
     members: list[Member] = field(default_factory=list)
     #: Cooperative members that lost this partition while they held leases. Deliveries wait for
-    #: those leases to end, or the new member would overtake their events.
+    #: those leases to end, or the new member would overtake their events. The same goes for an
+    #: ordered group's member that was asked to empty its buffer.
     former: list[Member] = field(default_factory=list)
     #: Whether the group has any member on this node, for this partition or another.
     joined: bool = False
@@ -226,22 +241,22 @@ class Dispatcher:
         if self._active:
             self._agenda.soon(self._turn)
 
-    def open_group(self, name: str, policy: RetryPolicy, *, keyed: bool = False) -> None:
+    def open_group(self, name: str, policy: RetryPolicy, *, mode: str = "shared") -> None:
         """Start delivering to a consumer group that already exists in this partition.
 
         If delivery has already started, only update the group's retry policy.
         """
         group = self._groups.get(name)
-        if group is None or group.keyed != keyed:
+        if group is None or group.mode != mode:
             if group is not None:
                 group.close()
             saved = self._state.groups[name]
-            queue = (KeyedQueue if keyed else GroupQueue)(policy, saved.cursor, saved.retries)
+            queue = _QUEUES.get(mode, GroupQueue)(policy, saved.cursor, saved.retries)
             now_ms = self._env.clock.now_ms()
             # The retries may have been saved while a clock was ahead.
             if self._committer.last_ts_ms > now_ms:
                 queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
-            self._groups[name] = _Group(name, saved, queue, self._reader(queue), policy)
+            self._groups[name] = _Group(name, saved, queue, self._reader(queue), policy, mode=mode)
             self._active.pop(name, None)
             self._skip_deleted(name)
             self.on_open(name)
@@ -271,6 +286,8 @@ class Dispatcher:
                 held = group.queue.in_flight(member.id) if member.cooperative else 0
                 for _ in range(held.bit_length()):  # Each request returns half of the buffer.
                     member.reclaim(self._partition)
+                if held and group.mode == "ordered" and member not in group.former:
+                    group.former.append(member)  # Later events must not overtake the returned ones.
 
     def renew_group(self, name: str) -> None:
         """Restart delivery to a consumer group whose cursor was reset.
@@ -280,7 +297,7 @@ class Dispatcher:
         old = self._groups.pop(name, None)
         if old is not None:
             old.close()
-            self.open_group(name, old.policy, keyed=old.keyed)
+            self.open_group(name, old.policy, mode=old.mode)
             self.steer(name, old.settings, old.gate)
             self.set_members(name, old.members, joined=old.joined)
 
@@ -322,6 +339,7 @@ class Dispatcher:
             saved.since_ms,
             dead_letters=queue.dead_letters,
             is_paused=queue.is_paused or group.letter_bytes >= _LETTER_BYTES_MAX,
+            look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),
         )
 
     def queue(self, name: str) -> GroupQueue | None:
@@ -333,6 +351,12 @@ class Dispatcher:
         """Tell whether a group has leases or retries, even from before a reset."""
         group = self._groups.get(name)
         return group is not None and group.queue.leased + group.queue.retrying > 0
+
+    def exhausted_groups(self) -> list[str]:
+        """Return the keyed and fair groups with members that cannot read any further keys."""
+        end = self._committer.end_position
+        queues = ((name, group.queue) for name, group in self._active.items())
+        return [n for n, one in queues if isinstance(one, LookAheadQueue) and one.is_exhausted(end)]
 
     def in_flight(self, name: str, member: Member) -> int:
         """Count the deliveries leased to a member in this partition."""
@@ -658,12 +682,15 @@ class Dispatcher:
         else:
             self._agenda.at(group.reclaimer.due_ms, self._turn)
 
-    def _wait_for_members(self, group: _Group) -> None:
+    def _wait_for_members(self, group: _Group, *, served: bool = False) -> None:
+        if served and group.mode == "fair":
+            self.wake()  # The next turn queues up for the members, behind the other partitions.
+            return
         for member in group.members:
             member.when_ready(self.wake)
 
     def _reader(self, queue: GroupQueue) -> GroupReader:
-        if isinstance(queue, KeyedQueue):
+        if isinstance(queue, LookAheadQueue):
             return KeyedReader(self._events, self._prefetcher, self._spawn, queue)
         return GroupReader(self._events, self._prefetcher, self._spawn, queue.cursor.low)
 
@@ -733,7 +760,7 @@ class Dispatcher:
         while group.queue.has_work(end, now_ms):
             member = None if group.reader.waiting else group.next_member()
             if member is None:
-                self._wait_for_members(group)
+                self._wait_for_members(group, served=taken > 0)
                 return False
             limit = min(step, member.capacity())
             if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
@@ -772,7 +799,7 @@ class Dispatcher:
             taken += upto + _SLICE_COST * len(loaded.slices)
             if expiry.expired or expiry.skipped:
                 self._skip(group, positions_of(grants)[:upto].tolist(), expiry)
-            if group.keyed:
+            if group.mode in _QUEUES:
                 self.wake()  # There is room for more keys.
         group.reader.release()
         return False
@@ -790,7 +817,7 @@ class Dispatcher:
         return -(-admitted // len(group.members))
 
     def _read_keys(self, group: _Group, end: int) -> None:
-        """Read the next keys of a keyed group, and come back for more in a later turn."""
+        """Read the next keys of a keyed or fair group, and come back for more in a later turn."""
         reader, first = group.reader, self._state.first_position
         if isinstance(reader, KeyedReader) and group.members and reader.read_keys(first, end):
             self.wake()

@@ -17,7 +17,7 @@ from chronosdb.wire.messages.pending import PageRows, Place
 MAX_PULL_EVENTS: Final = 1000
 MAX_WAIT_MS: Final = 60_000
 
-PullMode: TypeAlias = Literal["shared", "keyed"]
+PullMode: TypeAlias = Literal["shared", "keyed", "fair"]
 Verdict: TypeAlias = Literal["ack", "nack", "dead_letter", "extend"]
 
 

@@ -47,4 +47,6 @@ def required_level(command: commands.Command) -> FeatureLevel:
     """Return the lowest cluster feature level at which `command` may enter the Raft log."""
     if isinstance(command, commands.PutGroup) and command.mode in {"keyed", "kafka"}:
         return FeatureLevel.V1
+    if isinstance(command, commands.PutGroup) and command.mode == "fair":
+        return FeatureLevel.V2
     return COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)

@@ -23,7 +23,7 @@ from chronosdb.raft.machine.topics import missing_topic, too_many
 from chronosdb.raft.machine.view import GroupInfo, TopicInfo
 
 _ORDERED = "ordered"
-GROUP_MODES = (_ORDERED, "shared", "keyed", "kafka")
+GROUP_MODES = (_ORDERED, "shared", "keyed", "fair", "kafka")
 #: The fields that a snapshot holds only if they are set, so that older versions can read it.
 _OPTIONAL = ("controls", "paused_ms", "pause_reason")
 

@@ -134,6 +134,7 @@ _CONTROLS: Final = {
     "GroupControls.rate": "The most deliveries per second to all members; null for no limit.",
     "GroupPause.reason": "Why the group is paused.",
     "handler_rate": "The `group_rate` of a worker's handler, which applies unless `rate` is set.",
+    "look_ahead_full": "Whether a keyed or fair group sees no further keys, so later events wait.",
     "max_attempts": "The failures that make an event a dead letter; null for the topic's.",
     "NewGroup.start": 'Where a new group starts: "earliest", "latest" or a time.',
     "pause_reason": "Why the group is paused; may be empty.",

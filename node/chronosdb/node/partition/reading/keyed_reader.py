@@ -1,4 +1,4 @@
-"""Loads the keys and the events of a consumer group that delivers in key order."""
+"""Loads the keys and the events of a keyed or fair consumer group."""
 
 from __future__ import annotations
 
@@ -8,14 +8,14 @@ from operator import attrgetter
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader, Spawn
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
-from chronosdb.sched import Grant, KeyedQueue
+from chronosdb.sched import Grant, LookAheadQueue
 
 
 class KeyedReader(GroupReader):
-    """Reads keys ahead in firing order, and each event again when its key becomes free."""
+    """Reads keys ahead in firing order, and each event again when it is delivered."""
 
     def __init__(
-        self, fetcher: Fetcher, prefetcher: Prefetcher, spawn: Spawn, queue: KeyedQueue
+        self, fetcher: Fetcher, prefetcher: Prefetcher, spawn: Spawn, queue: LookAheadQueue
     ) -> None:
         super().__init__(fetcher, prefetcher, spawn, queue.cursor.low)
         self._queue = queue

@@ -34,7 +34,7 @@ class GroupReset(Input):
 class NewGroup(Input):
     """A group's mode, by default its present one or "shared", and where it starts if it is new."""
 
-    mode: Literal["ordered", "shared", "keyed", "kafka"] | None = None
+    mode: Literal["ordered", "shared", "keyed", "fair", "kafka"] | None = None
     start: Time = "earliest"
 
 

@@ -1,0 +1,29 @@
+"""Finds the keyed and fair groups whose look-ahead is exhausted on this node."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.health.pacer import Pacer
+from chronosdb.node.health.report import abbreviated
+from chronosdb.wire.messages import Problem
+from chronosdb.wire.problems import ProblemKind
+
+
+async def look_ahead_problems(broker: Broker) -> list[Problem]:
+    """Return a problem for each group in which events wait behind the backlog of other keys."""
+    found, pacer = defaultdict[tuple[str, str], list[str]](list), Pacer()
+    for partition in broker.open_partitions():
+        for group in partition.dispatcher.exhausted_groups():
+            found[partition.id.topic, group].append(str(partition.id.partition))
+        await pacer.step()
+    return [
+        ProblemKind.LOOK_AHEAD_FULL.problem(
+            f"the look-ahead of group {group} of topic {topic} is full in partition"
+            f" {abbreviated(partitions)}, so later events wait whatever their key; add consumers,"
+            f" or look for failing keys with `chronos group show {topic} {group}`",
+            topic=topic,
+        )
+        for (topic, group), partitions in found.items()
+    ]

@@ -1,0 +1,72 @@
+"""The base of the queues that choose what to deliver by the events' keys.
+
+Such a queue reads keys ahead of its deliveries, within a memory limit. Nothing about keys is
+stored: a new leader reads them again from the group's cursor onwards.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from abc import ABC, abstractmethod
+from typing import TYPE_CHECKING, Final
+
+from chronosdb.sched.group import GroupQueue
+
+if TYPE_CHECKING:
+    from collections.abc import Mapping, Sequence
+
+    from chronosdb.sched.cursor import Cursor
+    from chronosdb.sched.retry import RetryPolicy
+    from chronosdb.sched.retry_table import Retry
+    from chronosdb.sched.runs import Run
+
+#: Keys are read this many at a time.
+READ_STEP: Final = 1024
+#: Longer keys are kept as a digest of this size.
+_KEY_BYTES: Final = 16
+
+
+class LookAheadQueue(GroupQueue, ABC):
+    """A `GroupQueue` whose caller passes the keys that `keys_wanted` names to `add_keys`.
+
+    `_fresh` stays put, so `_ahead` has every position that was taken or settled.
+    """
+
+    __slots__ = ("_scanned",)
+
+    def __init__(
+        self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
+    ) -> None:
+        super().__init__(policy, cursor, retries)
+        # Invariant: each unsettled position below this was passed to `_add_run`.
+        self._scanned = cursor.low
+
+    def is_exhausted(self, end: int) -> bool:
+        """Tell whether the memory limit hides some of the events below `end` from the queue."""
+        return not self._room() and self._cursor.next_unsettled(self._scanned) < end
+
+    def keys_wanted(self, first: int, end: int) -> Run | None:
+        """Return the next events whose keys are needed, among the stored ones, `[first, end)`."""
+        if not (room := self._room()):
+            return None
+        start = self._cursor.next_unsettled(max(first, self._scanned))
+        return (start, min(end, start + min(room, READ_STEP))) if start < end else None
+
+    def add_keys(self, start: int, keys: Sequence[bytes | None]) -> None:
+        """Record the keys of consecutive events, the first of which is numbered `start`."""
+        self._scanned = start + len(keys)
+        for first, last in self._cursor.unsettled(start, self._scanned):
+            self._add_run(first, keys[first - start : last - start])
+
+    @abstractmethod
+    def _room(self) -> int:
+        """Return how many more keys may be read."""
+
+    @abstractmethod
+    def _add_run(self, start: int, keys: Sequence[bytes | None]) -> None:
+        """Record the keys of consecutive unsettled events."""
+
+
+def shortened(key: bytes) -> bytes:
+    """Return a key, or its digest if it is long."""
+    return key if len(key) <= _KEY_BYTES else hashlib.blake2b(key, digest_size=_KEY_BYTES).digest()

@@ -1,0 +1,77 @@
+"""Fair groups: keys take turns, and one key may use all members."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from chronosdb.client import Event
+from chronosdb.raft import FeatureLevel, PutGroup
+from chronosdb.raft.machine.features import required_level
+from chronosdb.sched import fair, keyed
+from chronosdb.wire import messages as m
+from tests.node.groups.test_keyed import ids, publish
+from tests.support.http_api import Api
+from tests.support.in_process import topic_broker
+from tests.support.raw_client import event
+
+
+@pytest.mark.parametrize("cache", [0, 64 << 20])
+async def test_a_small_key_passes_a_flood_even_after_a_crash(clock, cache):
+    async with topic_broker(clock, record_cache_bytes=cache) as (node, client):
+        await publish(client, *(f"a{i}" for i in range(5000)), "b0", "b1")
+        await node.wait(10)
+        await node.crash()
+        await node.start()
+        later = await node.connect()
+        subscription = await later.subscribe(mode="fair", credit=0)
+        await node.wait(100)
+        await later.post(m.Credit(subscription, 6))
+        assert ids(await later.drain(100)) == ["a0", "b0", "a1", "b1", "a2", "a3"]
+
+
+async def test_partitions_take_turns_for_a_members_credits(clock):
+    async with topic_broker(clock) as (node, client), node.library() as db:
+        await client.create_topic("two", 2)
+        for partition in 0, 1:
+            events = (event(f"{partition}-{i}") for i in range(10))
+            await client.publish(*events, topic="two", partition=partition)
+        async with db.consume("two", group="g", mode="fair", credits=1) as deliveries:
+            seen = []
+            for _ in range(10):
+                async with await anext(deliveries) as one:
+                    seen.append(one.partition)
+        assert 4 <= sum(seen) <= 6
+
+
+async def test_a_fair_group_retries_and_can_be_pulled(clock):
+    async with topic_broker(clock) as (node, client):
+        api, path = Api(node), "/topics/t/groups/g"
+        await publish(client, "a0", "a1", "a2", "b0")
+        first = (await api.post(f"{path}/pull", mode="fair", limit=2))["events"]
+        assert [one["message_id"] for one in first] == ["a0", "b0"]
+        await api.post(f"{path}/nack", 204, receipts=[first[1]["receipt"]], delay=0)
+        rest = (await api.post(f"{path}/pull", limit=9))["events"]
+        assert [one["message_id"] for one in rest] == ["b0", "a1", "a2"]
+
+
+@pytest.mark.parametrize("mode", ["keyed", "fair"])
+async def test_status_reports_an_exhausted_look_ahead_until_it_has_room(clock, monkeypatch, mode):
+    monkeypatch.setattr(keyed, "BLOCKED_MAX", 100)
+    monkeypatch.setattr(fair, "RUNS_MAX", 1024)
+
+    async def status():
+        await trio.sleep(1.1)
+        [row] = (await db.group("t", "g")).partitions
+        return row.look_ahead_full, [one.kind for one in (await db.cluster.status()).problems]
+
+    async with topic_broker(clock) as (node, client), node.library() as db:
+        await db.publish_many("t", [Event(payload=b"", key=b"%d" % (i % 2)) for i in range(1100)])
+        await client.subscribe(mode=mode, credit=1)
+        assert await status() == (True, ["look_ahead_full"])
+        await db.reset_group("t", "g", to="latest", force=True)
+        assert await status() == (False, [])
+
+
+def test_a_fair_group_needs_every_node_to_be_upgraded():
+    assert required_level(PutGroup("t", "g", "fair")) == FeatureLevel.V2
