@@ -42,6 +42,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--withdrawals", is_flag=True, help="Withdraw events in all seeds, not every seventh."
 )
+@click.option(
+    "--controls", is_flag=True, help="Pause and limit groups in all seeds, not every 13th."
+)
 def main(
     *,
     seed: int | None,
@@ -54,12 +57,18 @@ def main(
     check_replay: str,
     transactions: bool,
     withdrawals: bool,
+    controls: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
         raise click.UsageError("pass either --seed N or --seeds A..B")
     run_one = partial(
-        run, trouble_s=trouble, nodes=int(nodes), transactions=transactions, withdrawals=withdrawals
+        run,
+        trouble_s=trouble,
+        nodes=int(nodes),
+        transactions=transactions,
+        withdrawals=withdrawals,
+        controls=controls,
     )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
@@ -73,7 +82,7 @@ def main(
     began_s = perf_counter()
     total = campaign(range(int(first), int(last) + 1), jobs, float(share) / 100, run_one, console)
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
-    options += " --withdrawals" * withdrawals
+    options += " --withdrawals" * withdrawals + " --controls" * controls
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

@@ -15,6 +15,7 @@ from chronosdb.client import (
     ChronosError,
     Client,
     Event,
+    GroupControls,
     GroupInfo,
     GroupMove,
     PublishResult,
@@ -263,6 +264,16 @@ class Recorded:
         work = self.client.reset_group(topic, group, to=to, dry_run=dry_run, force=force)
         return await self.ask("reset_group", args, work, _moves)
 
+    async def steer(self, topic: str, group: str, **change: Any) -> None:
+        """Pause, resume or limit a group, and record its controls. Without a change, read them."""
+        if "paused" in change:
+            work = (self.client.pause_group if change["paused"] else self.client.resume_group)(
+                topic, group
+            )
+        else:
+            work = self.client.update_group(topic, group, **change)
+        await self.ask("steer", {"topic": topic, "group": group, "change": change}, work, _controls)
+
     async def delete_group(self, topic: str, group: str) -> None:
         args = {"topic": topic, "group": group}
         await self.ask("delete_group", args, self.client.delete_group(topic, group), _nothing)
@@ -370,6 +381,12 @@ def _cursors(info: GroupInfo) -> dict[str, Any]:
         "partition": [part.partition for part in info.partitions],
         "low": [part.position for part in info.partitions],
         "end": [part.end for part in info.partitions],
+    }
+
+
+def _controls(controls: GroupControls) -> dict[str, Any]:
+    return {
+        name: getattr(controls, name) for name in ("paused", "paused_ms", "rate", "concurrency")
     }
 
 

@@ -37,6 +37,7 @@ class Campaign:
     faults: Counter[str] = field(default_factory=Counter)
     transactions: Counter[str] = field(default_factory=Counter)
     withdrawals: Counter[str] = field(default_factory=Counter)
+    controls: Counter[str] = field(default_factory=Counter)
     violations: dict[int, tuple[str, ...]] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)
     replayed: int = 0
@@ -58,6 +59,7 @@ class Campaign:
         self.lines += result.lines
         self.faults.update(result.faults)
         self.withdrawals.update(result.withdrawals)
+        self.controls.update(result.controls)
         if result.transactions:
             self.transactions.update({"seeds": 1, **result.transactions})
         if result.violations:
@@ -114,6 +116,7 @@ def show(total: Campaign, elapsed_s: float, again: str, console: Console) -> Non
         *((f"  {kind}", f"{number:,}") for kind, number in sorted(total.faults.items())),
         *((f"I20: {kind}", f"{number:,}") for kind, number in total.transactions.items()),
         *((f"I4: {kind}", f"{number:,}") for kind, number in sorted(total.withdrawals.items())),
+        *((f"I24: {kind}", f"{number:,}") for kind, number in total.controls.items()),
         ("run twice", f"{total.replayed}, {len(total.differing)} with a different digest"),
         ("violations", f"in {len(total.violations)} seeds"),
     ]

@@ -194,6 +194,8 @@ class Member(Actor):
             self._left_alone = 0
             async for batch in events.batches(int(self.one_of(1, 4, 500))):
                 await self._die_of_poison(batch)
+                if self.world.swarm.controls and await self.pause(0.1):
+                    await self._prove_leases(batch)
                 await self._handle(batch)
                 if self.world.swarm.withdrawals:
                     await self.pause(0.3)
@@ -213,6 +215,15 @@ class Member(Actor):
                 )
                 self.vanish(0.05)
                 await trio.sleep_forever()
+
+    async def _prove_leases(self, batch: RecordedBatch) -> None:
+        """Record the events that this member still holds, which an extension proves."""
+        seen = {"topic": TOPIC, "group": self._group, "until_ms": self.world.now_ms}
+        for one in batch[:_ONE_BY_ONE]:
+            with suppress(ChronosError):
+                await one.extend(1.0)
+                sent_ms = one.event.schedule_ts + one.event.lateness_ms
+                self.world.recorder.saw("held", {**seen, "sent_ms": sent_ms}, self.name)
 
     async def _handle(self, batch: RecordedBatch) -> None:
         swarm = self.world.swarm

@@ -27,7 +27,8 @@ from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
 from tests.simulation.pipeline import Feeder, Stage
 from tests.simulation.schedule_client import ScheduleClient
-from tests.simulation.swarm import Swarm, swarm
+from tests.simulation.steerer import Steerer
+from tests.simulation.swarm import Swarm, steered, swarm
 from tests.simulation.trace import EndlessRun, Trace
 from tests.simulation.traces import Tracer
 from tests.simulation.world import TOPIC, World
@@ -54,6 +55,8 @@ class Result:
     transactions: Mapping[str, int]
     #: What the checker judged of withdrawals, by kind.
     withdrawals: Mapping[str, int]
+    #: The checker's counts for I24.
+    controls: Mapping[str, int]
     violations: tuple[str, ...]
     history: bytes = field(repr=False)
 
@@ -66,6 +69,7 @@ def run(
     *,
     transactions: bool = False,
     withdrawals: bool = False,
+    controls: bool = False,
 ) -> Result:
     """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
@@ -80,6 +84,7 @@ def run(
             config = swarm(seed, nodes, trouble_s)
             config = replace(config, transactions=config.transactions or transactions)
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
+            config = steered(config, seed) if controls else config
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
         verdict = check(read_history(history.splitlines(keepends=True)))
@@ -102,6 +107,7 @@ def run(
         dict(trace.faults),
         dict(checked.get("I20", {})),
         {kind: count for kind, count in dict(checked.get("I4", {})).items() if "withdraw" in kind},
+        dict(checked.get("I24", {})),
         tuple(violations),
         history,
     )
@@ -197,6 +203,8 @@ def _actors(world: World, nemesis: Nemesis) -> list[Actor]:
     actors += [ScheduleClient(world, f"planner-{n}") for n in range(world.swarm.planners)]
     if world.swarm.operated_s:
         actors.append(Operator(world, "operator", nemesis))
+    if world.swarm.controls:
+        actors.append(Steerer(world, "steerer"))
     if world.swarm.withdrawals:
         actors.append(Withdrawer(world, "withdrawer", shelf))
     return [*actors, Clerk(world, "clerk", shelf)]

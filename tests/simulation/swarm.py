@@ -105,12 +105,24 @@ class Swarm:
     transactions: bool
     #: Whether a client withdraws due events, and consumers are slow enough to leave it some.
     withdrawals: bool
+    #: Whether an operator pauses and limits the groups; see `steered`.
+    controls: bool = False
 
 
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
     """Derive the configuration of a run from its seed."""
-    long = _long(seed, nodes)
+    long = steered(_long(seed, nodes), seed) if seed % 13 == 12 else _long(seed, nodes)
     return long if trouble_s >= BRIEF_S else _brief(seed, long, min(1.0, trouble_s / VERY_BRIEF_S))
+
+
+def steered(config: Swarm, seed: int) -> Swarm:
+    """Add an operator who pauses and limits the groups, and make most shared groups fair."""
+    modes = {"shared": "fair"} if seed % 4 else {}
+    groups = tuple((name, modes.get(mode, mode), size) for name, mode, size in config.groups)
+    if seed % 3 == 1:  # Only here can the checker see every turn.
+        groups = (("g0", "fair", 1), *groups[1:])
+        config = replace(config, expiring=0, credits=1, batch_max=max(config.batch_max, 5))
+    return replace(config, groups=groups, controls=True)
 
 
 def _brief(seed: int, long: Swarm, share: float) -> Swarm:

@@ -58,6 +58,15 @@ def test_a_keyed_group_keeps_each_key_in_order(nodes: int) -> None:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.parametrize(("nodes", "seed"), [(1, 1), (3, 4)])
+def test_groups_keep_their_controls(nodes: int, seed: int) -> None:
+    result = run(seed, trouble_s=20, nodes=nodes, controls=True)
+    assert result.violations == ()
+    assert sum(result.controls.values())
+
+
+@pytest.mark.slow
 def test_a_run_that_ends_between_periodic_fsyncs_loses_nothing() -> None:
     assert swarm(108, 1, 10).settings["fsync_interval_ms"] == 2000
     assert run(108, trouble_s=10).violations == ()

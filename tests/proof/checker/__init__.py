@@ -11,6 +11,7 @@ from tests.proof.checker.attempts import check_attempts
 from tests.proof.checker.brackets import Seen, bracket
 from tests.proof.checker.case import Case
 from tests.proof.checker.columns import Rows, Table
+from tests.proof.checker.controls import check_controls
 from tests.proof.checker.dedup import check_dedup
 from tests.proof.checker.durable import check_durable
 from tests.proof.checker.intake import read_tables
@@ -52,6 +53,7 @@ _CHECKS = (
     check_clock,
     check_attempts,
     check_transactions,
+    check_controls,
 )
 
 

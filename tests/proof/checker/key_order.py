@@ -11,10 +11,10 @@ from tests.proof.checker.logs import Incarnation, PartitionLog
 from tests.proof.checker.verdict import Verdict, place
 
 
-def is_keyed(case: Case, log: int, group: int) -> bool:
-    """Return whether a member joined this group of the log's topic in keyed mode."""
+def has_mode(case: Case, log: int, group: int, mode: str) -> bool:
+    """Return whether a member joined this group of the log's topic in the given mode."""
     topic = case.tables.topics.all[case.tables.log_topic(log)]
-    wanted = {"topic": topic, "group": case.tables.groups.all[group], "mode": "keyed"}
+    wanted = {"topic": topic, "group": case.tables.groups.all[group], "mode": mode}
     return any(one.ok and wanted.items() <= one.args.items() for one in case.tables.asked("join"))
 
 

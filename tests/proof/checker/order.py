@@ -8,7 +8,7 @@ import numpy as np
 
 from tests.proof.checker.case import Case
 from tests.proof.checker.columns import NEVER, NONE, Int64s, Mask, Rows
-from tests.proof.checker.key_order import check_key_order, is_keyed
+from tests.proof.checker.key_order import check_key_order, has_mode
 from tests.proof.checker.logs import PartitionLog
 from tests.proof.checker.tables import OK
 from tests.proof.checker.verdict import Verdict
@@ -26,8 +26,12 @@ def check_order(case: Case, verdict: Verdict) -> None:
     for rows in case.tables.delivered.all().by("log").values():
         _check_places(case, rows, verdict)
         for own in rows.by("group").values():
-            if is_keyed(case, int(own["log"][0]), int(own["group"][0])):
+            log_number, group = int(own["log"][0]), int(own["group"][0])
+            if has_mode(case, log_number, group, "keyed"):
                 check_key_order(case, own, verdict)
+            elif has_mode(case, log_number, group, "fair"):
+                for of_key in own.by("key").values():
+                    _check_first_deliveries(case, of_key, verdict)
             else:
                 _check_first_deliveries(case, own, verdict)
 
@@ -117,14 +121,14 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     an event that waited in one member's buffer may also have moved to another. After the node's
     clock stepped back, a client may take an event for expired and return it unread.
     """
-    first = _first_times(rows)
+    first = first_times(rows)
     overtaken = np.zeros(len(first), dtype=np.bool_)
     for some in (_overtaken(first, case.tables.slack_ms()), *map(_overtaken_in, _members(first))):
         overtaken[some] = True
     number, group = int(rows["log"][0]), int(rows["group"][0])
-    fired_ms = _fired_ms(case.logs.get(number), first["position"])
-    excused = overtaken & _disturbed(
-        _disturbances(case, number, group), fired_ms - case.tables.slack_ms(), first["t"]
+    fired_ms = fire_times(case.logs.get(number), first["position"])
+    excused = overtaken & disturbed(
+        disturbances(case, number, group), fired_ms - case.tables.slack_ms(), first["t"]
     )
     if _is_shared(case, number, group):
         excused |= overtaken & (first["sent_ms"] + case.tables.slack_ms() > fired_ms)
@@ -146,24 +150,25 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
 
 
 def _is_shared(case: Case, log: int, group: int) -> bool:
-    """Return whether several members joined a group in shared mode."""
+    """Return whether several members joined a group in shared or fair mode."""
     topic = case.tables.topics.all[case.tables.log_topic(log)]
-    wanted = {"topic": topic, "group": case.tables.groups.all[group], "mode": "shared"}
-    return sum(wanted.items() <= one.args.items() for one in case.tables.asked("join")) > 1
+    wanted = {"topic": topic, "group": case.tables.groups.all[group]}
+    joins = (one.args for one in case.tables.asked("join") if wanted.items() <= one.args.items())
+    return sum(args["mode"] in {"shared", "fair"} for args in joins) > 1
 
 
-def _disturbed(disturbances: list[tuple[int, int]], since_ms: Int64s, until_t: Int64s) -> Mask:
+def disturbed(found_at: list[tuple[int, int]], since_ms: Int64s, until_t: Int64s) -> Mask:
     """Mark the intervals from `since_ms` (wall) to `until_t` (monotonic) with a disturbance."""
-    if not disturbances:
+    if not found_at:
         return np.zeros(len(since_ms), dtype=np.bool_)
-    times = np.array(sorted(disturbances), dtype=np.int64)
+    times = np.array(sorted(found_at), dtype=np.int64)
     latest_ms = np.maximum.accumulate(times[:, 1])
     before = np.searchsorted(times[:, 0], until_t, side="right") - 1
     found: Mask = (before >= 0) & (latest_ms[np.maximum(before, 0)] >= since_ms)
     return found
 
 
-def _first_times(rows: Rows) -> Rows:
+def first_times(rows: Rows) -> Rows:
     """Return the first delivery of each position, in history order."""
     _, first = np.unique(rows["position"], return_index=True)
     some = rows.where(np.sort(first))
@@ -194,7 +199,7 @@ def _overtaken_in(own: tuple[Rows, Int64s]) -> Int64s:
     return at[rows["position"] < np.maximum.accumulate(rows["position"])]
 
 
-def _disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
+def disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
     """Return the times at which deliveries may have been lost or leases reassigned."""
     topic = case.tables.topics.all[case.tables.log_topic(log)]
     place = {"topic": topic, "group": case.tables.groups.all[group]}
@@ -210,6 +215,14 @@ def _disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
         for one in case.tables.asked(f)
         if place.items() <= one.args.items()
     ]
+    if not has_mode(
+        case, log, group, "ordered"
+    ):  # A change of controls takes buffered events back.
+        times += [
+            (one.call.t_ns, min(one.wall_ret, case.tables.end_wall_ms))
+            for one in case.tables.asked("steer")
+            if one.args["change"] and place.items() <= one.args.items()
+        ]
     return times + _new_leaders(case, log)
 
 
@@ -224,7 +237,7 @@ def _new_leaders(case: Case, log: int) -> list[tuple[int, int]]:
     ]
 
 
-def _fired_ms(log: PartitionLog | None, positions: Int64s) -> Int64s:
+def fire_times(log: PartitionLog | None, positions: Int64s) -> Int64s:
     """Return the fire time of each position, or 0 where it is unknown."""
     times = np.zeros(len(positions), dtype=np.int64)
     if log is not None:

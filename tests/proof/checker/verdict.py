@@ -32,6 +32,7 @@ INVARIANTS: Final = {
     "I17": "a stepped clock fires nothing twice or early",
     "I19": "only handled events use attempts; one that kills workers fails alone",
     "I20": "a transaction takes effect completely and once, or not at all",
+    "I24": "paused and limited groups keep their limits, and fair keys take turns",
 }
 #: The number of violations per invariant that are kept in detail. All are counted.
 KEPT: Final = 20

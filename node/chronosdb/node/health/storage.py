@@ -95,6 +95,6 @@ def _pinned(topic: str, group: str | None, nbytes: int) -> Problem:
         remedy = f"run `chronos dlq redrive {topic.removesuffix(SUFFIX)}`, or purge them"
     else:
         cause = f"group {group} pins"
-        remedy = f"start its consumers, or run `chronos group delete {topic} {group}`"
+        remedy = f"start or resume its consumers, or run `chronos group delete {topic} {group}`"
     message = f"{cause} {format_bytes(nbytes)} of topic {topic} past its retention; {remedy}"
     return ProblemKind.LOG_PINNED.problem(message, topic=topic)
