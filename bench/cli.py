@@ -41,6 +41,7 @@ from bench.pieces import (
     secure,
     steady,
     transactions,
+    webhooks,
     workers,
 )
 from bench.plots import draw
@@ -66,6 +67,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "dashboard": dashboard.piece,
     "secure": secure.piece,
     "kafka": kafka.piece,
+    "webhooks": webhooks.piece,
     "workers": workers.piece,
     "failover": failover.piece,
     "scale": scale.piece,

@@ -23,6 +23,7 @@ from bench.pieces import (
     secure,
     steady,
     transactions,
+    webhooks,
     workers,
 )
 
@@ -44,6 +45,7 @@ def pieces() -> list[Piece]:
         transactions.piece(),
         secure.piece(),
         kafka.piece(),
+        webhooks.piece(),
         dashboard.piece(),
         restart.piece(),
         partitions.piece(),

@@ -115,6 +115,20 @@ groups:
           severity: warning
         annotations:
           summary: "A node's TLS files have changed but are unusable. Run `chronos cluster status` for details."
+      - alert: ChronosDBWebhookStopped
+        expr: max without (instance, worker) (chronosdb_problem{kind="webhook_stopped"}) > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A webhook is blocked, or was paused by a 410 response. Run `chronos cluster status` for details."
+      - alert: ChronosDBWebhookDown
+        expr: max without (instance, worker) (chronosdb_problem{kind="webhook_down"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A webhook's endpoint is unavailable. Run `chronos cluster status` for details."
       - alert: ChronosDBCalendarMismatch
         expr: max without (instance, worker) (chronosdb_problem{kind="calendar_mismatch"}) > 0
         for: 1h

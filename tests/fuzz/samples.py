@@ -24,6 +24,10 @@ INTERVAL = m.Timetable(None, 60_000, "UTC", "shift", "both", 0, 2**40, 500)
 SPEC = m.ScheduleSpec("orders", b"payload", b"key", b"\x81\xa1k\x01", TIMETABLE, "latest")
 SCHEDULE = m.Schedule("nightly", SPEC, False, 7, 1_900_000_000_000, None)
 TOPIC = m.TopicInfo("orders", 2, {"max_attempts": 5}, ["", "n2:9000"], 1_900_000_000_000)
+WEBHOOK = m.Webhook(
+    *("orders", "hook", "https://app.example/due", "shared", 16, None, 1000, 20, 10, 20, "ann"),
+    *(5, 6, None, m.WebhookStatus("down", "HTTP 503", "n1", 1, 2, 3, 5, 6, "HTTP 503")),
+)
 GROUP = m.GroupInfo(
     *("orders", "billing", "ordered", 1_900_000_000_000, 3),
     [m.GroupPartition(0, 5, 9, 4, 12, 1, 0, 0)],
@@ -96,6 +100,12 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.CreateGroup(1, "orders", "billing", "shared", "earliest", 2.5),
     m.PauseGroup(1, "orders", "billing", "incident"),
     m.ResumeGroup(1, "orders", "billing"),
+    m.CreateWebhook(1, "orders", "hook", m.WebhookSettings(WEBHOOK.url), None, "latest", bytes(16)),
+    m.UpdateWebhook(1, "orders", "hook", m.WebhookSettings(None, 1000, 4, 2.5, 3, 10, 20)),
+    m.RotateWebhook(1, "orders", "hook", 1000, bytes(16)),
+    m.GetWebhook(1, "orders", "hook"),
+    m.ListWebhooks(1, "orders"),
+    m.DeleteWebhook(1, "orders", "hook", True),
     m.UpdateGroup(1, "orders", "billing", {"rate": 2.5, "concurrency": 4}, ["max_attempts"]),
     m.ListDeadLetters(1, "orders.dlq", 0, 0, 100),
     m.SettleDeadLetters(1, "orders.dlq", 0, _RUNS, "redriven"),
@@ -170,6 +180,9 @@ FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.Deliver(2, 0, 5, 30_000, _I64S, _I64S, _I64S, _U16S, _BATCH),
     m.GroupsReply(1, [m.GroupSummary("billing", "ordered", 5, 1, 4)]),
     m.GroupReply(1, GROUP),
+    m.WebhookReply(1, WEBHOOK),
+    m.WebhookIssued(1, WEBHOOK, "whsec_AAAA"),
+    m.WebhooksReply(1, [WEBHOOK], True),
     m.ControlsReply(1, m.GroupControls(True, 5, "incident", 2.5, 4)),
     m.GroupMoved(1, [m.GroupMove(0, 5, 0, 9)]),
     m.DeadLettersPage(1, _I64S, _I64S, _I64S, _BATCH, 9, 7),

@@ -8,6 +8,7 @@ from __future__ import annotations
 from chronosdb.client.administration.auth import AuthAdmin, IssuedToken
 from chronosdb.client.administration.dead_letters import DeadLetter
 from chronosdb.client.administration.schedules import Schedule, ScheduleWarning
+from chronosdb.client.administration.webhooks import IssuedSecret, Webhooks
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
@@ -58,6 +59,8 @@ from chronosdb.wire.messages import (
     TopicInfo,
     TopicStats,
     UserInfo,
+    Webhook,
+    WebhookStatus,
     WorkerInfo,
 )
 from chronosdb.wire.retention import RetentionWarning
@@ -88,6 +91,7 @@ __all__ = [
     "GroupSummary",
     "ImplausibleTimeWarning",
     "InvalidArgument",
+    "IssuedSecret",
     "IssuedToken",
     "Job",
     "LeaseLost",
@@ -119,6 +123,9 @@ __all__ = [
     "TopicStats",
     "Transaction",
     "UserInfo",
+    "Webhook",
+    "WebhookStatus",
+    "Webhooks",
     "Worker",
     "WorkerInfo",
     "WorkerStatus",

@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import Any, Final, TypeGuard
 
 from chronosdb.client.time_warning import warn_if_implausible
-from chronosdb.wire.controls import RATES, check_controls
+from chronosdb.wire.controls import RATES, check_control, check_controls
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time, epoch_ms
@@ -25,8 +25,12 @@ from chronosdb.wire.limits import (
     MAX_PARTITIONS_PER_TOPIC,
     MAX_REPLICATION,
     MAX_TIME_MS,
+    MAX_URL_CHARS,
+    MAX_WEBHOOK_CONCURRENCY,
+    MAX_WEBHOOK_TIMEOUT_MS,
     NAME_PATTERN,
 )
+from chronosdb.wire.messages import WebhookSettings
 from chronosdb.wire.times import is_now
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
@@ -308,3 +312,34 @@ def schedule_runs(expires_after: Duration | None, overlap: str) -> tuple[int | N
 def check_buffer_bytes(buffer_bytes: int) -> int:
     """Return a consumer's limit on buffered bytes, or raise InvalidArgument."""
     return check_count("buffer_bytes", buffer_bytes, 1, 2**40)
+
+
+def webhook_settings(
+    url: str | None,
+    *,
+    concurrency: int | None = None,
+    rate: float | None = None,
+    timeout: Duration | None = None,
+    max_attempts: int | None = None,
+    backoff: Duration | None = None,
+    backoff_max: Duration | None = None,
+) -> WebhookSettings:
+    """Validate those of a webhook's settings that are not None. The node checks the URL's syntax."""
+    timeout_ms = None if timeout is None else span_ms("timeout", timeout, MAX_WEBHOOK_TIMEOUT_MS)
+    if timeout_ms == 0:
+        raise InvalidArgument("timeout must be above 0, or every call would fail")
+    if concurrency is not None:
+        check_count("concurrency", concurrency, 1, MAX_WEBHOOK_CONCURRENCY)
+    if max_attempts is not None:
+        check_control("max_attempts", max_attempts)
+    if rate not in (None, 0):
+        check_control("rate", rate)
+    return WebhookSettings(
+        None if url is None else check_text("url", url, MAX_URL_CHARS),
+        timeout_ms,
+        concurrency,
+        None if rate is None else float(rate),
+        max_attempts,
+        None if backoff is None else span_ms("backoff", backoff, MAX_DELAY_MS),
+        None if backoff_max is None else span_ms("backoff_max", backoff_max, MAX_DELAY_MS),
+    )

@@ -17,6 +17,7 @@ from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.group_events import group_events, retry_now
 from chronosdb.client.administration.schedules import Schedules
+from chronosdb.client.administration.webhooks import Webhooks
 from chronosdb.client.arguments import (
     BUFFER_BYTES,
     check_acks,
@@ -742,6 +743,11 @@ class Client:
     def schedules(self) -> Schedules:
         """The API for managing recurring schedules."""
         return Schedules(self._cluster, self._seams.now_ms, self._ids.token)
+
+    @property
+    def webhooks(self) -> Webhooks:
+        """The API for managing webhooks."""
+        return Webhooks(self._cluster, self._seams)
 
     @property
     def auth(self) -> AuthAdmin:

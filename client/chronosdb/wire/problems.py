@@ -30,6 +30,8 @@ class ProblemKind(Enum):
     DISK_FILLING = "warning", "15m", "A disk is nearly full, and a topic has unlimited retention."
     CERTIFICATE_EXPIRING = "warning", "15m", "A node's TLS certificate expires soon."
     CERTIFICATE_NOT_RELOADED = "warning", "5m", "A node's TLS files have changed but are unusable."
+    WEBHOOK_STOPPED = "warning", "0m", "A webhook is blocked, or was paused by a 410 response."
+    WEBHOOK_DOWN = "warning", "5m", "A webhook's endpoint is unavailable."
     CALENDAR_MISMATCH = "warning", "1h", "Nodes use different releases of tzdata or cronsim."
 
     def __init__(self, severity: str, alert_after: str, summary: str) -> None:

@@ -21,7 +21,7 @@ _FIRST_BYTES: Final = (b"\x15", b"\x16")
 #: OpenSSL's X509_V_FLAG_NO_CHECK_TIME, for which `ssl` has no name.
 _NO_CHECK_TIME: Final = 0x200000
 
-_UNTRUSTED: Final = "check that the CA file (--tls-ca) holds the CA that issued it"
+_UNTRUSTED: Final = "check that the CA file ({}) holds the CA that issued it"
 _WRONG_NAME: Final = "connect by a name that it lists, or reissue it with this name"
 #: Remedies by OpenSSL's X509_V_ERR code.
 _REMEDIES: Final = {
@@ -113,8 +113,15 @@ class TlsSession:
     `remote` names the other side in errors. Methods raise TlsError if the connection has failed.
     """
 
-    def __init__(self, context: ssl.SSLContext, remote: str, host: str | None = None) -> None:
+    def __init__(
+        self,
+        context: ssl.SSLContext,
+        remote: str,
+        host: str | None = None,
+        ca_flag: str = "--tls-ca",
+    ) -> None:
         self._remote = remote
+        self._ca_flag = ca_flag
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         # Certificates list names without the root's dot, and addresses without an IPv6 zone.
         name = host and host.removesuffix(".").partition("%")[0]
@@ -189,7 +196,7 @@ class TlsSession:
             return TlsError(
                 f"cannot verify the TLS certificate of {self._remote}:"
                 f" {error.verify_message.rstrip('.')};"
-                f" {_REMEDIES.get(error.verify_code, _UNTRUSTED)}"
+                f" {_REMEDIES.get(error.verify_code, _UNTRUSTED.format(self._ca_flag))}"
             )
         reason = _reason(error)
         alert = reason.partition(" alert ")[2]

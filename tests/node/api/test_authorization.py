@@ -79,6 +79,21 @@ REQUESTS = [
     (m.PauseGroup(0, "idle", "g", ""), "administer group idle g"),
     (m.ResumeGroup(0, "idle", "g"), "administer group idle g"),
     (m.UpdateGroup(0, "idle", "g", {"rate": 1}, []), "administer group idle g"),
+    (
+        m.CreateWebhook(0, "idle", "g", m.WebhookSettings("http://a"), None, "latest", bytes(16)),
+        "administer group idle g, consume group idle g",
+    ),
+    (
+        m.UpdateWebhook(0, "idle", "g", m.WebhookSettings()),
+        "administer group idle g, consume group idle g",
+    ),
+    (
+        m.RotateWebhook(0, "idle", "g", 0, bytes(16)),
+        "administer group idle g, consume group idle g",
+    ),
+    (m.DeleteWebhook(0, "idle", "g", False), "administer group idle g"),
+    (m.GetWebhook(0, "idle", "g"), "describe group idle g"),
+    (m.ListWebhooks(0, "idle"), "describe session"),
     (m.DeleteGroup(0, "idle", "g"), "administer group idle g"),
     (m.ListDeadLetters(0, "t.dlq", 0, 0, 1), "read topic t.dlq"),
     (m.SettleDeadLetters(0, "t.dlq", 0, RUNS, "purged"), "change topic t.dlq"),
@@ -157,7 +172,7 @@ def test_every_client_message_has_an_operation_and_a_row_here():
 def test_every_argument_has_a_schema_field_that_validates_it():
     for name, operation in OPERATIONS.items():
         arguments = set(inspect.signature(getattr(Session, name)).parameters)
-        assert arguments - {"self", "done", "client", "request"} <= set(
+        assert arguments - {"self", "done", "room", "client", "request"} <= set(
             operation.schema.__struct_fields__
         )
 

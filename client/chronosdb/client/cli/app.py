@@ -35,6 +35,7 @@ _BUILT_IN: Final = (
     EntryPoint("group", f"{_PACKAGE}.group:group", _PLUGINS),
     EntryPoint("dlq", f"{_PACKAGE}.dlq:dlq", _PLUGINS),
     EntryPoint("schedule", f"{_PACKAGE}.schedule:schedule", _PLUGINS),
+    EntryPoint("webhook", f"{_PACKAGE}.webhook:webhook", _PLUGINS),
     EntryPoint("top", f"{_PACKAGE}.top:top", _PLUGINS),
     EntryPoint("bench", f"{_PACKAGE}.bench:bench", _PLUGINS),
     EntryPoint("cluster", f"{_PACKAGE}.cluster:cluster", _PLUGINS),

@@ -14,6 +14,7 @@ from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
+from chronosdb.client.administration.webhooks import Webhooks
 from chronosdb.client.arguments import BUFFER_BYTES, check_acks, check_name
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
@@ -120,6 +121,17 @@ class SyncAuthAdmin(SyncWrapper[AuthAdmin]):
     whoami = blocking(AuthAdmin.whoami)
 
 
+class SyncWebhooks(SyncWrapper[Webhooks]):
+    """The blocking version of `Webhooks`."""
+
+    create = blocking(Webhooks.create)
+    get = blocking(Webhooks.get)
+    list = blocking(Webhooks.list)
+    update = blocking(Webhooks.update)
+    rotate = blocking(Webhooks.rotate)
+    delete = blocking(Webhooks.delete)
+
+
 class SyncSent(SyncWrapper[Sent]):
     """A handle to a buffered event. `result()` blocks until the publish completes."""
 
@@ -218,6 +230,11 @@ class SyncClient(SyncWrapper[Client]):
     def dlq(self) -> SyncDeadLetters:
         """The API for listing, retrying, redriving and purging dead letters."""
         return SyncDeadLetters(self._bridge, self._wrapped.dlq)
+
+    @property
+    def webhooks(self) -> SyncWebhooks:
+        """The API for managing webhooks."""
+        return SyncWebhooks(self._bridge, self._wrapped.webhooks)
 
     @property
     def auth(self) -> SyncAuthAdmin:

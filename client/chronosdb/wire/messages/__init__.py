@@ -36,6 +36,7 @@ from chronosdb.wire.messages.timeline import *
 from chronosdb.wire.messages.topics import *
 from chronosdb.wire.messages.transactions import *
 from chronosdb.wire.messages.upgrade import *
+from chronosdb.wire.messages.webhooks import *
 
 _STRUCTS: Final = {
     name: one

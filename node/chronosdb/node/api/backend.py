@@ -8,6 +8,7 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.transactions import Transactions
+from chronosdb.node.api.webhooks.admin import WebhookAdmin
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.controller.operations import Operations
@@ -66,3 +67,4 @@ class Backend:
     accounts: Accounts
     schedule_owners: ScheduleOwners
     routes: RouteFinder
+    webhooks: WebhookAdmin

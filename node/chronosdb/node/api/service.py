@@ -38,6 +38,7 @@ from chronosdb.node.api.operations.stories import StoryOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
 from chronosdb.node.api.operations.transactions import TransactionOperations
+from chronosdb.node.api.operations.webhooks import WebhookOperations
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.replay import page
 from chronosdb.wire import messages as m
@@ -56,6 +57,7 @@ class Session(
     GroupOperations,
     KafkaGroupOperations,
     ScheduleOperations,
+    WebhookOperations,
     ClusterOperations,
     AccountOperations,
 ):
@@ -71,6 +73,7 @@ class Service:
         self.requires_login = authenticator is not None
         #: The policy of sessions that have not logged in.
         self.policy = LoginRequired() if self.requires_login else Policy()
+        self.webhook_targets = backend.webhooks.targets
         events.serve(backend.broker.router)
         pending.serve(backend.broker.router)
         stories.serve(backend)
@@ -121,3 +124,7 @@ class Service:
         `prevalidated` skips argument checks. Set it only if the wire decoder has already made them.
         """
         return Session(self._backend, self.policy, principal, sink, prevalidated=prevalidated)
+
+    def webhook_session(self) -> Session:
+        """Open the session of a webhook's sender. `webhook_targets` checks its owner's grants."""
+        return Session(self._backend, Policy(), ANONYMOUS, None, prevalidated=True)

@@ -23,6 +23,7 @@ from chronosdb.node.app.clustered import ClusterMode
 from chronosdb.node.app.kafka import KafkaListener
 from chronosdb.node.app.mode import NodeMode
 from chronosdb.node.app.standalone import StandaloneMode
+from chronosdb.node.app.webhooks import WebhookSupport
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.live_settings import LiveSettings
@@ -113,6 +114,7 @@ class Node:
         self._env = env or Environment()
         self._tls = NodeTls(self._env, config)
         self._kafka = KafkaListener(self._env, config, self._tls)
+        self._webhooks = WebhookSupport(self._env, config)
         self._stop = trio.Event()
         self._health = http.NodeEndpoints()
         site = LazyApplication(lambda: self.service if self._serving else None, self._env)
@@ -171,6 +173,7 @@ class Node:
                                 config.http_idle_timeout_ms,
                             )
                         self._http_address = urls[0].removeprefix("http://")
+                        self._webhooks.bound.append(self._http_address)
                         logger.info("health and metrics are at %s", self._http_address)
                     mode: NodeMode
                     if bootstrap_record is None:
@@ -229,12 +232,14 @@ class Node:
             ended = trio.Event()
             nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
             nursery.start_soon(self._kafka.run, self.service)
+            self._webhooks.start(nursery, self.service)
             self._report_ready(identity, mode)
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
             self._health.ready = False
             with trio.move_on_after(config.shutdown_timeout_ms / 1000) as timeout:
+                await self._webhooks.stop()
                 await mode.transfer_leadership()
                 server.refuse()
                 scheduler.stop()
@@ -278,6 +283,7 @@ class Node:
         with address_in_errors(str(listen)):
             listeners = await self._env.network.listen(listen.host, listen.port)
         await self._kafka.bind()
+        self._webhooks.bound += (bound_address(one, str(listen)) for one in listeners)
         return listeners
 
     async def _cancel_startup_on_stop(self, scope: trio.CancelScope) -> None:
@@ -296,6 +302,7 @@ class Node:
                 *await mode.metrics(),
                 *scrubber.metrics(),
                 *tls_metrics(self._tls),
+                *self._webhooks.metrics(),
                 *(self.service.metrics() if self.service else ()),
                 problem_metric(await overview.problems()),
             ]
@@ -340,13 +347,18 @@ class Node:
         details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
         schedules = Schedules(env, metadata, broker, fanout, mode.scheduler_leadership)
         accounts = Accounts(metadata, env.clock)
+        groups = GroupAdmin(broker, consumers, coordinator, fanout, env.clock)
+        controls = ControlAdmin(broker, metadata, consumers, fanout)
+        webhooks = self._webhooks.admin(mode, broker, groups, controls, accounts)
+        admin = mode.administration()
+        admin.overview.add_check(webhooks.targets.problems)
         return Backend(
             broker,
             metadata,
             Transactions(broker, Locator(broker, metadata, fanout), env.clock.now_ms),
             consumers,
-            GroupAdmin(broker, consumers, coordinator, fanout, env.clock),
-            ControlAdmin(broker, metadata, consumers, fanout),
+            groups,
+            controls,
             coordinator,
             OffsetStore(broker, metadata, fanout, consumers, coordinator),
             DeadLetters(broker, consumers, metadata),
@@ -358,11 +370,12 @@ class Node:
             Stats(env, broker, details, server.traffic),
             Timelines(broker, metadata, fanout, env.clock.now_ms),
             Histories(broker, metadata, fanout, env.clock.now_ms),
-            mode.administration(),
+            admin,
             Exporter(identity.cluster_id, metadata, broker, env.threads),
             accounts,
             ScheduleOwners(metadata, schedules, accounts),
             RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
+            webhooks,
         )
 
     def _server(self, identity: Identity, address: str, turns: Agenda) -> Server:

@@ -99,7 +99,9 @@ def restore_backup(
         ]
         written = _write_logs(env.disk, repository, logs, config, progress)
         install_view(env.disk, data_dir.raft, view, view.nodes)
-    return Restored(manifest, identity, view, written, list(_warnings(original, view)))
+    return Restored(
+        manifest, identity, view, written, [*_warnings(original, view), *_webhook_warnings(view)]
+    )
 
 
 def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config:
@@ -167,6 +169,15 @@ def _warnings(original: ClusterView, view: ClusterView) -> Iterator[str]:
             yield f"the replication of topic {name} was lowered from {before} to {now}"
         elif now == 1 < len(view.nodes):
             yield f"topic {name} has one replica; raise it with `chronos cluster set-replication`"
+
+
+def _webhook_warnings(view: ClusterView) -> Iterator[str]:
+    if view.webhooks:
+        yield (
+            "a backup holds no webhook secrets: unless the nodes have the --webhook-key-file that"
+            " issued them, each webhook waits for `chronos webhook rotate`. With that file, webhooks"
+            " resume at once; to test a restore, start without --webhook-allow"
+        )
 
 
 def _write_logs(

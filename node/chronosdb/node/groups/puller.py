@@ -8,6 +8,7 @@ leaders, so their number adds no traffic.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -50,8 +51,11 @@ class Puller:
         self._random = random
         self._watching = KeyedLock[GroupKey]()
 
-    async def pull(self, request: Pull) -> list[m.Deliver]:
-        """Lease events as soon as there are any, or return none after `request.wait_ms`."""
+    async def pull(self, request: Pull, room: Callable[[], int]) -> list[m.Deliver]:
+        """Lease up to `room()` events as soon as there are any.
+
+        Return none after `request.wait_ms`, or if there is no room any more.
+        """
         key = (request.topic, request.group)
         await self._prepare(request.topic)
         if request.mode == "fair":  # An older node cannot decode this mode.
@@ -62,8 +66,8 @@ class Puller:
             if request.mode not in {None, mode}:
                 raise Conflict(f"group {request.group!r} has the mode {mode!r}; omit the mode")
             request = replace(request, mode=mode)
-        frames = await self._take(self._leaders(request.topic), request)
-        return frames or await self._wait_and_take(request)
+        frames = await self._take(self._leaders(request.topic), request, room)
+        return frames or await self._wait_and_take(request, room)
 
     async def settle(self, request: SettleLeases) -> list[Lease]:
         """Send a verdict to the partition's leader; return the leases on which it had no effect."""
@@ -73,17 +77,17 @@ class Puller:
             require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
         return (await self._router.request(leader, request, LeasesLost, PULL)).leases
 
-    async def _wait_and_take(self, request: Pull) -> list[m.Deliver]:
+    async def _wait_and_take(self, request: Pull, room: Callable[[], int]) -> list[m.Deliver]:
         deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
         frames: list[m.Deliver] = []
         with trio.move_on_at(deadline_s) as scope:
             async with self._watching.exclusive((request.topic, request.group)):
-                while not frames:
+                while not frames and room():
                     scope.deadline = deadline_s
                     try:
                         if ready := await self._watch(request):
                             scope.deadline = math.inf  # Leased events must reach the client.
-                            frames = await self._take(ready, request)
+                            frames = await self._take(ready, request, room)
                     except ChronosError as error:
                         if not error.retryable:
                             raise
@@ -104,13 +108,15 @@ class Puller:
             raise Overloaded(f"topic {topic!r} has no leader now; try again")
         return sorted(sorted(nodes), key=lambda _: self._random.random())
 
-    async def _take(self, nodes: list[str], request: Pull) -> list[m.Deliver]:
+    async def _take(
+        self, nodes: list[str], request: Pull, room: Callable[[], int]
+    ) -> list[m.Deliver]:
         """Lease ready events from one node after another. Only some need to be available."""
         frames: list[m.Deliver] = []
         errors: list[ChronosError] = []
         for node in nodes:
-            limit = request.limit - sum(len(frame.offsets.cast("q")) for frame in frames)
-            if not limit or sum(len(frame.batch) for frame in frames) >= PULL_BYTES:
+            limit = room() - sum(len(frame.offsets.cast("q")) for frame in frames)
+            if limit <= 0 or sum(len(frame.batch) for frame in frames) >= PULL_BYTES:
                 break
             try:
                 part = replace(request, limit=limit)

@@ -271,6 +271,16 @@ class KafkaAddress(Message, frozen=True, array_like=True, tag=261):
     )
 
 
+class ReportWebhooks(Message, frozen=True, array_like=True, tag=440):
+    """Request the status of the webhooks that a node sends. Response: `WebhookReport`."""
+
+
+class WebhookReport(Message, frozen=True, array_like=True, tag=441):
+    """The topic, group and status of each webhook that a node sends."""
+
+    statuses: list[tuple[Name, Name, m.WebhookStatus]]
+
+
 class ReportTimeline(Message, frozen=True, array_like=True, tag=250):
     """Request a node's part of the timeline at the sender's time. Response: `TimelineReport`."""
 
@@ -451,6 +461,7 @@ _NodeRequest: TypeAlias = (
     | ReportTimeline  # Needs feature level 1.
     | ReportHistory  # Needs feature level 2.
     | GetKafkaAddress  # Needs feature level 1.
+    | ReportWebhooks  # Needs feature level 2.
     | StatelessRequest
     | WriteOffsets  # Needs feature level 1.
     | ReadOffsets  # Needs feature level 1.
@@ -473,6 +484,7 @@ _NodeResponse: TypeAlias = (
     | TimelineReport
     | HistoryReport
     | KafkaAddress
+    | WebhookReport
 )
 if TYPE_CHECKING:
     PeerRequest: TypeAlias = Message

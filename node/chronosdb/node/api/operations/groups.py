@@ -87,6 +87,7 @@ class GroupOperations(BaseSession):
     @operation(Action.ADMINISTER, on_group, m.DeleteGroup)
     async def delete_group(self, topic: str, group: str) -> None:
         """Delete a group that has no members."""
+        self._backend.webhooks.check_none(topic, group)
         await self._open(topic)
         await self._backend.groups.delete(topic, group)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import cast
 
 from chronosdb.node.api.access import Action, Kind, Resource
@@ -36,7 +37,7 @@ def _topic(_: object, request: m.Replay) -> Resource:
     return Resource(Kind.TOPIC, request.topic)
 
 
-def _group(_: object, request: Pull | SettleLeases) -> Resource:
+def _group(_: object, request: Pull | SettleLeases, *_args: object) -> Resource:
     return Resource(Kind.GROUP, request.topic, request.group)
 
 
@@ -44,9 +45,12 @@ class StatelessOperations(BaseSession):
     """The `Session` methods that consume and replay without a stream."""
 
     @operation(Action.CONSUME, _group, Pull)
-    async def pull(self, request: Pull) -> list[m.Deliver]:
-        """Wait for a group's events and lease them. The leases outlive the session."""
-        return await self._backend.puller.pull(request)
+    async def pull(self, request: Pull, room: Callable[[], int] | None = None) -> list[m.Deliver]:
+        """Wait for a group's events and lease them. The leases outlive the session.
+
+        `room` replaces `request.limit`, for a caller whose capacity changes while it waits.
+        """
+        return await self._backend.puller.pull(request, room or (lambda: request.limit))
 
     @operation(Action.CONSUME, _group, SettleLeases)
     async def settle_leases(self, request: SettleLeases) -> list[Lease]:

@@ -68,6 +68,7 @@ class TopicOperations(BaseSession):
     @operation(Action.ADMINISTER, on_named_topic, m.DeleteTopic)
     async def delete_topic(self, name: str) -> None:
         """Delete a topic that has no consumers, with its groups and events."""
+        self._backend.webhooks.check_none(name)
         await self._backend.groups.delete_topic(name)
 
     def _topic_info(self, info: TopicInfo) -> m.TopicInfo:

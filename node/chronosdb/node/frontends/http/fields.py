@@ -23,6 +23,7 @@ CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "mode": (*MODES, "kafka"),
     "severity": ("critical", "warning"),
     "overlap": ("allow", "skip"),
+    "WebhookStatus.state": ("active", "slowed", "down", "paused", "blocked", "unknown"),
     "gap": ("auto", "skip", "shift"),
     "fold": ("auto", "first", "last", "both"),
 }
@@ -269,6 +270,44 @@ _STATISTICS: Final = {
     "unknown": "The number of unavailable partitions, which the counts leave out.",
     "upcoming": "The number of events due in each of the next minutes.",
 }
+_WEBHOOK_SETTINGS: Final = {
+    "backoff": "The wait before the first retry, which then doubles. The default is 5 s.",
+    "backoff_max": "The longest wait before a retry. The default is 12 h.",
+    "backoff_max_ms": "The longest wait before a retry.",
+    "backoff_ms": "The wait before the first retry.",
+    "concurrency": "The most calls in progress. The default is 16.",
+    "max_attempts": "The failures that make an event a dead letter. The default is 20.",
+    "rate": "The most calls per second. For no limit, give 0; a response has null.",
+    "start": 'Where a new group starts: "earliest", "latest" or a time.',
+    "status": "What the webhook is doing.",
+    "timeout": "The time that the endpoint has to respond. The default is 30 s.",
+    "timeout_ms": "The time that the endpoint has to respond.",
+}
+_WEBHOOKS: Final = {
+    **{
+        f"{owner}.{name}": text
+        for owner in ("NewWebhook", "WebhookChange", "Webhook", "IssuedWebhook")
+        for name, text in _WEBHOOK_SETTINGS.items()
+    },
+    "enabled": "Whether the node allows any origin.",
+    "in_flight": "The number of calls in progress.",
+    "keep_group": "Whether to keep the group and its progress, for other consumers.",
+    "last_error": "Why the latest failed call failed; empty if none has.",
+    "last_failure_ms": "When a call last failed, in epoch ms.",
+    "last_success_ms": "When a call last succeeded, in epoch ms.",
+    "overlap_until_ms": "Until when an earlier secret signs requests too, in epoch ms.",
+    "owner": "The user who last set the URL; empty without a login.",
+    "rotated_ms": "When the newest secret was issued, in epoch ms.",
+    "Rotation.overlap": "How long the earlier secret signs requests too.",
+    "secret": "The signing secret, for a Standard Webhooks library.",
+    "url": "The endpoint. A user who may not administer the topic sees only its origin.",
+    "webhooks": "The webhooks.",
+    "WebhookStatus.delivered": "The successful calls since the sender started on its node.",
+    "WebhookStatus.detail": "The reason for the state, and what to do; may be empty.",
+    "WebhookStatus.failed": "The failed calls since the sender started on its node.",
+    "WebhookStatus.node": "The node that makes the calls.",
+    "WebhookStatus.state": '"down": one probe at a time. "blocked": a node may not make calls.',
+}
 _ERRORS: Final = {
     "code": "A stable name for the kind of error.",
     "detail": "What failed and what to do, for people.",
@@ -285,6 +324,7 @@ DESCRIPTIONS: Final = (
     | _CONTROLS
     | _STORIES
     | _SCHEDULES
+    | _WEBHOOKS
     | _CLUSTER
     | _STATISTICS
     | _ERRORS

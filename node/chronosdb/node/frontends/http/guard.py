@@ -12,6 +12,8 @@ from chronosdb.node.frontends.http.asgi import App, Message, Receive, Scope, Sen
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.wire.text import quoted
 
+#: The User-Agent of webhook requests.
+WEBHOOK_AGENT: Final = "ChronosDB-Webhooks"
 _AUTHORITY: Final = re.compile(r"(?:\[([0-9a-f:.]+)\]|([a-z0-9._-]+))(?::[0-9]{1,5})?")
 _HEADERS: Final = {
     b"content-security-policy": (
@@ -71,6 +73,9 @@ class Guard:
                 "api_disabled",
                 f"try /health, /ready or /metrics. The API and dashboard are off: {self._disabled}",
             )
+        # Whoever may publish chooses a webhook's body. No node knows all addresses of this port.
+        if header(scope, b"user-agent") == WEBHOOK_AGENT:
+            raise HttpError(403, "foreign_origin", "a webhook may not call the API of a node")
         host, origin = header(scope, b"host").lower(), header(scope, b"origin").lower()
         if not self._is_own(host):
             raise HttpError(

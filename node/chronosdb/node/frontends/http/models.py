@@ -209,7 +209,7 @@ def content_fields(
         **(_text_or_binary("key", key, len(key)) if key else {}),
         **_text_or_binary("payload", payload, max_payload),
         "payload_bytes": len(payload),
-        "meta": {name: _header_value(value) for name, value in decode_meta(meta).items()},
+        "meta": {name: header_value(value) for name, value in decode_meta(meta).items()},
     }
 
 
@@ -254,7 +254,8 @@ def _text_or_binary(name: str, raw: bytes, limit: int) -> dict[str, str | bytes]
         return {f"{name}_base64": raw[:limit]}
 
 
-def _header_value(value: object) -> object:
+def header_value(value: object) -> object:
+    """Return the value of an event's header as JSON can hold it."""
     if value is None or isinstance(value, (str, int, float)):
         return value
     # Other clients may store any msgpack value.

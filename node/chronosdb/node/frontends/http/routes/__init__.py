@@ -15,6 +15,7 @@ from chronosdb.node.frontends.http.routes import (
     stories,
     timeline,
     topics,
+    webhooks,
 )
 
 _MODULES: Final = (
@@ -28,6 +29,7 @@ _MODULES: Final = (
     stories,
     dead_letters,
     schedules,
+    webhooks,
     cluster,
     timeline,
 )

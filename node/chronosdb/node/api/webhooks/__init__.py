@@ -1,0 +1,1 @@
+"""Webhook definitions, their secrets, and the destinations that they may call."""

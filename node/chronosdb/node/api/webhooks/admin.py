@@ -1,0 +1,285 @@
+"""Creates, describes, changes and deletes webhooks. Any node accepts a request, and may repeat it.
+
+The URL, timeout, concurrency and secrets are the webhook's own record. Everything else is its group's.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+import trio
+from msgspec.structs import replace
+
+from chronosdb.node.api.webhooks.definition import Definition, decode_definition, encode_definition
+from chronosdb.node.api.webhooks.targets import Key, Targets
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.configuration.origins import split_url
+from chronosdb.node.groups.admin import GroupAdmin
+from chronosdb.node.groups.controls import ControlAdmin, controls_of
+from chronosdb.node.groups.pull_server import pull_mode
+from chronosdb.node.metadata.feature_gate import require_level
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.runtime.clock import Clock
+from chronosdb.raft import FeatureLevel, SwapWebhook, WebhookRecord
+from chronosdb.wire import messages as m
+from chronosdb.wire.controls import check_controls
+from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
+
+logger = logging.getLogger(__name__)
+
+_TIMEOUT_MS: Final = 30_000
+_CONCURRENCY: Final = 16
+#: Retries span about three days. A sender extends its leases, so they can be short, and the events
+#: of a node that dies return soon.
+_GROUP_DEFAULTS: Final = {
+    "max_attempts": 20,
+    "backoff_ms": 5_000,
+    "backoff_max_ms": 12 * 3_600_000,
+    "ack_timeout_ms": 10_000,
+}
+_NO_RECORD: Final = WebhookRecord(b"")
+_STATUS_TIMEOUT_MS: Final = 1_000
+#: The wait for a deleted webhook's sender to leave its group.
+_LEAVE_S: Final = 6.0
+_LEAVE_POLL_S: Final = 0.25
+
+
+class WebhookAdmin:
+    """The administrative operations on webhooks. `owner` is the caller, or "" without a login."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        metadata: Metadata,
+        fanout: Fanout,
+        clock: Clock,
+        *,
+        groups: GroupAdmin,
+        controls: ControlAdmin,
+        targets: Targets,
+    ) -> None:
+        self.targets = targets
+        self._broker = broker
+        self._metadata = metadata
+        self._fanout = fanout
+        self._clock = clock
+        self._groups = groups
+        self._controls = controls
+        self._keyring = targets.keyring
+        fanout.serve(f.ReportWebhooks, self._serve_report)
+
+    async def create(
+        self,
+        key: Key,
+        settings: m.WebhookSettings,
+        *,
+        mode: str | None,
+        start: str | int,
+        token: bytes,
+        owner: str,
+    ) -> m.WebhookIssued:
+        """Create a webhook, and its group unless that exists.
+
+        Raises:
+            InvalidArgument: the URL or a setting is invalid, or the destination is not allowed.
+            Conflict: the webhook exists, or its group has another mode.
+        """
+        if settings.url is None:
+            raise InvalidArgument("a new webhook needs a url")
+        await self.targets.destinations.check(settings.url)
+        await self._catch_up()
+        if key not in self._metadata.view.webhooks:
+            controls = self._new_controls(key, settings)
+            await self._controls.create(*key, mode, start)
+            await self._controls.update(*key, controls, ())
+            now_ms = self._clock.now_ms()
+            definition = Definition(settings.url, _TIMEOUT_MS, _CONCURRENCY, owner, now_ms)
+            record = WebhookRecord(encode_definition(_changed(definition, settings)))
+            await self._swap(key, _NO_RECORD, self._keyring.rotated(record, token, now_ms, 0))
+        return await self._issued(key, token)
+
+    async def update(self, key: Key, settings: m.WebhookSettings, owner: str) -> m.Webhook:
+        """Change the settings that are not None. Whoever sets the URL becomes the owner."""
+        if settings.url is not None:
+            await self.targets.destinations.check(settings.url)
+        record = await self._latest(key)
+        controls, reset = _controls(settings), ["rate"] if settings.rate == 0 else []
+        if controls or reset:
+            await self._controls.update(*key, controls, reset)
+        definition = _changed(decode_definition(record.definition), settings)
+        if settings.url is not None:
+            definition = replace(definition, owner=owner)
+        await self._swap(key, record, record._replace(definition=encode_definition(definition)))
+        return await self._described(key)
+
+    async def rotate(self, key: Key, overlap_ms: int, token: bytes) -> m.WebhookIssued:
+        """Issue a new secret, and let the earlier ones expire within `overlap_ms`."""
+        record = await self._latest(key)
+        if self._keyring.issued_for(record, token) is None:
+            rotated = self._keyring.rotated(record, token, self._clock.now_ms(), overlap_ms)
+            await self._swap(key, record, rotated)
+        return await self._issued(key, token)
+
+    async def delete(self, key: Key, *, keep_group: bool) -> None:
+        """Delete a webhook and, once its sender has left, its group."""
+        await self._broker.run_shielded(partial(self._delete, key, keep_group=keep_group))
+
+    async def get(self, key: Key) -> m.Webhook:
+        """Return a webhook, or raise NotFound."""
+        await self._broker.lookup(partial(self._record, key))
+        return await self._described(key)
+
+    async def select(self, wanted: Callable[[Key], bool]) -> list[m.Webhook]:
+        """Return the wanted webhooks in order, each with the status that its node reports."""
+        nodes = {
+            self.targets.node_of(key[0]) for key in self._metadata.view.webhooks if wanted(key)
+        }
+        replies = await self._fanout.each(
+            sorted(nodes - {""}), f.ReportWebhooks(), f.WebhookReport, within_ms=_STATUS_TIMEOUT_MS
+        )
+        reports = [reply for reply in replies.values() if isinstance(reply, f.WebhookReport)]
+        statuses = {(t, g): status for report in reports for t, g, status in report.statuses}
+        keys = sorted(filter(wanted, self._metadata.view.webhooks))
+        return [self._webhook(key, statuses.get(key)) for key in keys]
+
+    def check_none(self, topic: str, group: str | None = None) -> None:
+        """Raise Conflict if a group that is about to be deleted, or any of a topic, has a webhook."""
+        for of, name in self._metadata.view.webhooks:
+            if of == topic and group in {None, name}:
+                raise Conflict(
+                    f"group {name!r} of topic {topic!r} is a webhook; delete it with `chronos webhook"
+                    f" delete {topic} {name}`"
+                )
+
+    def _new_controls(self, key: Key, settings: m.WebhookSettings) -> dict[str, float]:
+        """Return the given controls, and defaults for those that the group and topic do not set."""
+        explicit: dict[str, float] = dict(self._broker.topic(key[0]).settings)
+        if (group := self._metadata.view.groups.get(key)) is not None:
+            pull_mode(group.group, group.mode)
+            explicit |= group.controls
+        given = _controls(settings)
+        chosen = _GROUP_DEFAULTS | explicit | given
+        controls = {k: chosen[k] for k in _GROUP_DEFAULTS if k not in explicit} | given
+        if "backoff_ms" in controls and chosen["backoff_ms"] > chosen["backoff_max_ms"]:
+            if "backoff_ms" in given:
+                raise InvalidArgument(
+                    f"backoff is {given['backoff_ms']} ms, more than backoff_max,"
+                    f" {chosen['backoff_max_ms']} ms: raise that too"
+                )
+            controls["backoff_ms"] = chosen["backoff_max_ms"]
+        return controls
+
+    async def _delete(self, key: Key, *, keep_group: bool) -> None:
+        await self._swap(key, await self._latest(key), _NO_RECORD)
+        give_up_s = trio.current_time() + _LEAVE_S
+        # A new webhook may take over the group meanwhile.
+        while not keep_group and key not in self._metadata.view.webhooks:
+            try:
+                await self._groups.delete(*key)
+            except NotFound:
+                return
+            except ChronosError as error:
+                if trio.current_time() >= give_up_s:
+                    raise Conflict(
+                        f"the webhook was deleted, but not its group: {error}. Then run `chronos"
+                        f" group delete {key[0]} {key[1]}`"
+                    ) from None
+                await trio.sleep(_LEAVE_POLL_S)
+            else:
+                return
+
+    async def _catch_up(self) -> None:
+        view = self._metadata.view if self._fanout.standalone else await self._metadata.read()
+        require_level(view, FeatureLevel.V2, "a webhook")
+
+    async def _latest(self, key: Key) -> WebhookRecord:
+        await self._catch_up()
+        return self._record(key)
+
+    def _record(self, key: Key) -> WebhookRecord:
+        if (record := self._metadata.view.webhooks.get(key)) is None:
+            raise NotFound(
+                f"topic {key[0]!r} has no webhook {key[1]!r}; see `chronos webhook list`"
+            )
+        return record
+
+    async def _swap(self, key: Key, old: WebhookRecord, new: WebhookRecord) -> None:
+        if new == old:
+            return
+        # Stopping calls or replacing a secret must work on a nearly full disk, unlike `change`.
+        commit = self._metadata.submit if old.definition else self._metadata.change
+        await commit(SwapWebhook(*key, old.definition, *new))
+        await self._metadata.propagate()
+        if not new.definition:
+            logger.info("webhook %s/%s was deleted", *key)
+        else:  # The rest of a URL may hold a token.
+            origin, _ = split_url(decode_definition(new.definition).url)
+            logger.info("webhook %s/%s to %s was stored", *key, origin)
+
+    async def _issued(self, key: Key, token: bytes) -> m.WebhookIssued:
+        secret = self._keyring.issued_for(self._record(key), token)
+        if secret is None:
+            raise Conflict(
+                f"topic {key[0]!r} already has the webhook {key[1]!r}; change it with `chronos"
+                " webhook update`, or get a new secret with `chronos webhook rotate`"
+            )
+        return m.WebhookIssued(f.NO_REQUEST, await self._described(key), secret.text)
+
+    async def _described(self, key: Key) -> m.Webhook:
+        found = await self.select(key.__eq__)
+        self._record(key)  # It may have been deleted meanwhile.
+        return found[0]
+
+    def _webhook(self, key: Key, status: m.WebhookStatus | None) -> m.Webhook:
+        definition, group = (
+            decode_definition(self._record(key).definition),
+            self._broker.group(*key),
+        )
+        controls = controls_of(group)
+        policy = self._broker.retry_policy(key[0]).overridden(group.controls)
+        newest, *older = definition.secrets
+        now_ms, node = self._clock.now_ms(), self.targets.node_of(key[0])
+        silence = f"node {node} did not report on it" if node else "its topic has no leader"
+        return m.Webhook(
+            *key,
+            url=definition.url,
+            mode=group.mode,
+            concurrency=min(definition.concurrency, controls.concurrency or definition.concurrency),
+            rate=controls.rate,
+            timeout_ms=definition.timeout_ms,
+            max_attempts=policy.max_attempts,
+            backoff_ms=policy.backoff_ms,
+            backoff_max_ms=policy.backoff_max_ms,
+            owner=definition.owner,
+            created_ms=definition.created_ms,
+            rotated_ms=newest.created_ms,
+            overlap_until_ms=max(
+                (s.expires_ms or 0 for s in older if s.signs_at(now_ms)), default=None
+            ),
+            status=status or m.WebhookStatus("unknown", silence, node),
+        )
+
+    async def _serve_report(self, _peer: str, _request: f.ReportWebhooks) -> f.WebhookReport:
+        await trio.lowlevel.checkpoint()
+        return f.WebhookReport([(*key, one) for key, one in self.targets.statuses().items()])
+
+
+def _changed(definition: Definition, settings: m.WebhookSettings) -> Definition:
+    return replace(definition, **_given(settings, "url", "timeout_ms", "concurrency"))
+
+
+def _controls(settings: m.WebhookSettings) -> dict[str, float]:
+    """Return the validated settings that belong to the group."""
+    rate = {"rate": settings.rate} if settings.rate else {}
+    controls = rate | _given(settings, "max_attempts", "backoff_ms", "backoff_max_ms")
+    check_controls(controls)
+    return controls
+
+
+def _given(settings: m.WebhookSettings, *names: str) -> dict[str, Any]:
+    return {name: value for name in names if (value := getattr(settings, name)) is not None}

@@ -1,0 +1,1 @@
+"""The front end that delivers the events of groups to HTTP endpoints."""

@@ -1,0 +1,103 @@
+"""Keeps the leases of a webhook's calls alive, and settles them in batches."""
+
+from __future__ import annotations
+
+import logging
+from collections import defaultdict
+from typing import Final, NamedTuple
+
+import trio
+
+from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Lease, SettleLeases, Verdict
+from chronosdb.node.api.service import Session
+from chronosdb.node.runtime.backoff import Backoff
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.wire.errors import ChronosError
+
+logger = logging.getLogger(__name__)
+
+#: Long enough for a failover. After it, the lease expires and the event is delivered again.
+_RETRY_S: Final = 10.0
+
+
+class Settlement(NamedTuple):
+    """The last fields of a `SettleLeases` request."""
+
+    verdict: Verdict
+    ms: int | None = None
+    reason: str = ""
+    counts: bool = True
+
+
+class Leases:
+    """The leases of one sender. `on_settled` is set whenever `unsettled` has decreased."""
+
+    def __init__(
+        self, session: Session, topic: str, group: str, nursery: trio.Nursery, on_settled: Signal
+    ) -> None:
+        #: The leases that wait to be sent to their leaders, or for the response.
+        self.unsettled = 0
+        self._session = session
+        self._group = topic, group
+        self._nursery = nursery
+        self._on_settled = on_settled
+        self._held = set[tuple[int, Lease]]()
+        self._holds_some = Signal()
+        self._lease_ms = 0
+        #: Invariant: each queue has a task that empties it.
+        self._queues = defaultdict[tuple[int, Settlement], list[Lease]](list)
+        nursery.start_soon(self._keep_alive)
+
+    def hold(self, partition: int, lease: Lease, lease_ms: int) -> None:
+        """Extend a lease until it is settled, so that a call may outlast the ack timeout."""
+        self._held.add((partition, lease))
+        self._lease_ms = lease_ms
+        self._holds_some.set()
+
+    def settle(self, partition: int, lease: Lease, settlement: Settlement) -> None:
+        """Ack or nack a lease in the background."""
+        self._held.discard((partition, lease))
+        self._queue(partition, lease, settlement)
+
+    async def _keep_alive(self) -> None:
+        while True:
+            if not self._held:
+                await self._holds_some.wait()
+            await trio.sleep(self._lease_ms / 3000)
+            extension = Settlement("extend", self._lease_ms)
+            busy = {partition for partition, queued in self._queues if queued == extension}
+            for partition, lease in sorted(self._held):
+                if partition not in busy:
+                    self._queue(partition, lease, extension)
+
+    def _queue(self, partition: int, lease: Lease, settlement: Settlement) -> None:
+        if (partition, settlement) not in self._queues:
+            self._nursery.start_soon(self._empty, partition, settlement)
+        self._queues[partition, settlement].append(lease)
+        self.unsettled += 1
+
+    async def _empty(self, partition: int, settlement: Settlement) -> None:
+        queue = self._queues[partition, settlement]
+        while batch := queue[:MAX_PULL_EVENTS]:
+            del queue[:MAX_PULL_EVENTS]
+            await self._send(SettleLeases(*self._group, partition, batch, **settlement._asdict()))
+            self.unsettled -= len(batch)
+            self._on_settled.set()
+        del self._queues[partition, settlement]
+
+    async def _send(self, request: SettleLeases) -> None:
+        backoff, give_up_s = Backoff(0.02, 0.5), trio.current_time() + _RETRY_S
+        while True:
+            try:
+                await self._session.settle_leases(request)
+            except ChronosError as error:
+                if error.retryable and trio.current_time() < give_up_s:
+                    await trio.sleep(backoff.next_s())
+                    continue
+                logger.info(
+                    "cannot %s events of webhook %s/%s, so they may be sent again: %s",
+                    request.verdict,
+                    *self._group,
+                    error,
+                )
+            return

@@ -1,0 +1,119 @@
+"""The headers of a webhook request, signed as Standard Webhooks specifies (no I/O)."""
+
+from __future__ import annotations
+
+import hmac
+import json
+import re
+from base64 import b64encode
+from collections.abc import Iterable, Iterator
+from hashlib import blake2b
+from typing import Final, NamedTuple, TypeAlias
+from urllib.parse import quote_from_bytes
+
+import msgspec
+
+from chronosdb.client.meta import decode_meta
+from chronosdb.node.api.operations.stateless import Lease
+from chronosdb.node.frontends.http.guard import WEBHOOK_AGENT
+from chronosdb.node.frontends.http.models import header_value
+from chronosdb.wire import EventBatch
+from chronosdb.wire import messages as m
+from chronosdb.wire.unreadable import UNREADABLE
+
+Headers: TypeAlias = list[tuple[bytes, bytes]]
+
+#: Event headers that are also sent under their own name, if they are printable ASCII.
+_PASSED_ON: Final = frozenset({"content-type", "traceparent", "tracestate"})
+_PRINTABLE: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
+_check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+class Delivery(NamedTuple):
+    """A leased event."""
+
+    partition: int
+    lease: Lease
+    offset: int
+    published_ms: int
+    due_ms: int
+    message_id: bytes
+    key: bytes | None
+    meta: bytes
+    payload: bytes
+
+
+def deliveries(frame: m.Deliver) -> Iterator[Delivery]:
+    """Yield the events of a frame."""
+    batch, attempts = EventBatch(frame.batch), frame.attempts.cast("H")
+    offsets, published = frame.offsets.cast("q"), frame.published.cast("q")
+    for i, position in enumerate(frame.positions.cast("q")):
+        yield Delivery(
+            frame.partition,
+            Lease(position, attempts[i], frame.since_ms),
+            offsets[i],
+            published[i],
+            batch.due[i],
+            batch.message_id(i),
+            batch.key(i),
+            batch.meta(i),
+            batch.payload(i),
+        )
+
+
+def request_headers(
+    topic: str, group: str, event: Delivery, secrets: Iterable[bytes], now_ms: int
+) -> Headers:
+    """Return the headers for one attempt. Users' text is encoded, so it cannot end a header."""
+    name, timestamp = _webhook_id(topic, group, event), b"%d" % (now_ms // 1000)
+    signed = b".".join((name, timestamp, event.payload))
+    signatures = (b"v1," + b64encode(hmac.digest(secret, signed, "sha256")) for secret in secrets)
+    headers = {
+        b"user-agent": WEBHOOK_AGENT.encode(),
+        b"webhook-id": name,
+        b"webhook-timestamp": timestamp,
+        b"webhook-signature": b" ".join(signatures),
+        b"chronos-topic": topic.encode(),
+        b"chronos-group": group.encode(),
+        b"chronos-message-id": quote_from_bytes(event.message_id, "/:").encode(),
+        b"chronos-schedule-ts": b"%d" % event.due_ms,
+        b"chronos-attempt": b"%d" % event.lease.attempt,
+    }
+    if event.key:
+        headers[b"chronos-key"] = quote_from_bytes(event.key, "/:").encode()
+    if event.meta:
+        headers.update(_meta_headers(event.meta))
+    if b"content-type" not in headers:
+        headers[b"content-type"] = _content_type(event.payload)
+    return list(headers.items())
+
+
+def _webhook_id(topic: str, group: str, event: Delivery) -> bytes:
+    """Return an id that all attempts share, and no other event has.
+
+    Message ids can be reused. So can offsets, after a restore or in a recreated topic.
+    """
+    place = f"{topic}/{group}/{event.partition}/{event.offset}/{event.published_ms}/"
+    return b"msg_" + blake2b(place.encode() + event.message_id, digest_size=16).hexdigest().encode()
+
+
+def _meta_headers(raw: bytes) -> Iterator[tuple[bytes, bytes]]:
+    meta = {name: header_value(value) for name, value in decode_meta(raw).items()}
+    # msgspec writes what the HTTP API does; `json` then escapes all but printable ASCII.
+    plain = json.loads(msgspec.json.encode(meta))
+    yield b"chronos-meta", json.dumps(plain, separators=(",", ":")).encode()
+    for name, value in meta.items():
+        if name.lower() in _PASSED_ON and isinstance(value, str) and _PRINTABLE.fullmatch(value):
+            yield name.lower().encode(), value.encode()
+
+
+def _content_type(payload: bytes) -> bytes:
+    try:
+        payload.decode()
+    except UnicodeDecodeError:
+        return b"application/octet-stream"
+    try:
+        _check_json(payload)
+    except UNREADABLE:
+        return b"text/plain; charset=utf-8"
+    return b"application/json"

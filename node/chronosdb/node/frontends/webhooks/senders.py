@@ -1,0 +1,93 @@
+"""Runs a sender for each webhook that is assigned to this node."""
+
+from __future__ import annotations
+
+import logging
+import ssl
+from typing import Final
+
+import trio
+
+from chronosdb.node.api.service import Service
+from chronosdb.node.api.webhooks.targets import Key, Target
+from chronosdb.node.frontends.webhooks.connections import Dialer
+from chronosdb.node.frontends.webhooks.sender import Sender
+from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.raft import RaftError
+from chronosdb.wire import messages as m
+
+logger = logging.getLogger(__name__)
+
+_RESTART_S: Final = 1.0
+
+
+class Senders:
+    """Starts, updates and stops senders as the metadata changes."""
+
+    def __init__(self, service: Service, env: Environment, tls: ssl.SSLContext | None) -> None:
+        self._service = service
+        self._targets = service.webhook_targets
+        self._targets.sender_status = self._status
+        self._dialer = Dialer(env.network, self._targets.destinations, tls)
+        self._env = env
+        #: The senders that have not been told to stop.
+        self._senders: dict[Key, Sender] = {}
+        self._following = trio.CancelScope()
+        self._ended = trio.Event()
+
+    async def run(self) -> None:
+        """Send webhooks until stopped."""
+        async with trio.open_nursery() as nursery:
+            with self._following:
+                await self._targets.follow(lambda targets: self._apply(targets, nursery))
+            self._apply({}, nursery)
+        self._ended.set()
+
+    async def stop(self) -> None:
+        """Stop all senders, and wait until they have settled their calls."""
+        self._following.cancel()
+        await self._ended.wait()
+
+    def metrics(self) -> list[Metric]:
+        """Return the metrics of the webhooks that this node sends."""
+        senders, labels = self._senders.items(), ["topic", "group"]
+        calls = [((*key, why), n) for key, sender in senders for why, n in sender.calls.items()]
+        in_flight = [(key, sender.in_flight) for key, sender in senders]
+        text = "Finished webhook calls: delivered, rejected, or with the endpoint unavailable."
+        return [
+            Metric("webhook_calls", text, [*labels, "outcome"], calls, counts=True),
+            Metric("webhook_calls_in_flight", "Webhook calls in progress.", labels, in_flight),
+        ]
+
+    def _status(self, key: Key) -> m.WebhookStatus | None:
+        sender = self._senders.get(key)
+        return None if sender is None else sender.status()
+
+    def _apply(self, targets: dict[Key, Target], nursery: trio.Nursery) -> None:
+        for key in [key for key in self._senders if key not in targets]:
+            self._senders.pop(key).stop()
+        for key, target in targets.items():
+            if key in self._senders:
+                self._senders[key].update(target)
+            else:
+                nursery.start_soon(self._run_sender, key, self._add(key, target))
+
+    def _add(self, key: Key, target: Target) -> Sender:
+        session = self._service.webhook_session()
+        self._senders[key] = Sender(target, session, self._dialer, self._env)
+        return self._senders[key]
+
+    async def _run_sender(self, key: Key, sender: Sender) -> None:
+        while True:
+            try:
+                await sender.run()
+            except* (OSError, RaftError):
+                raise  # A failed disk stops the node.
+            except* Exception:
+                # As in the other front ends, a bug that one event hits must not stop the node.
+                logger.exception("unexpected error in the sender of webhook %s/%s", *key)
+                await trio.sleep(_RESTART_S)
+            if self._senders.get(key) is not sender:
+                return
+            sender = self._add(key, sender.target)

@@ -1,0 +1,100 @@
+"""Webhooks on three nodes, in virtual time."""
+
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from random import Random
+
+import pytest
+import trio
+
+from chronosdb.client import Conflict, Event
+from tests.support.http_api import Api
+from tests.support.in_cluster import Cluster
+from tests.support.seeded_trio import schedule_by
+from tests.support.soak import soak_after
+from tests.support.webhooks import ADDRESS, ALLOW, URL, after, hang, internet, letters, publish
+
+
+@asynccontextmanager
+async def hooked_cluster(_clock, seed=0, level=None):
+    schedule_by(seed)
+    async with internet() as net, trio.open_nursery() as nursery:
+        nodes = Cluster(nursery, ("n1", "n2", "n3"), seed, ALLOW)
+        net.attach(*nodes.nodes.values())
+        for node in nodes.nodes.values() if level else ():
+            node.environment = lambda b=node.environment: replace(b(), supported_level=level)
+        await nodes.start()
+        await trio.sleep(2)
+        await nodes.topic("t", 3)
+        async with nodes.library(timeout_s=30) as db:
+            yield nodes, db, net
+        await nodes.stop()
+
+
+@pytest.mark.parametrize("seed", soak_after(1, range(3)))
+async def test_every_event_arrives_and_none_early_while_everything_fails(clock, seed):
+    rng, count = Random(seed), 150
+    async with hooked_cluster(clock, seed) as (nodes, db, net):
+        receiver, start_ms = net.receiver, nodes.any.now_ms
+        secret = (await db.webhooks.create("t", "g", URL, timeout=2, backoff_max=2)).secret
+        due = {f"e{n}": start_ms + rng.randrange(1000, 25_000) for n in range(count)}
+        await db.publish_many(
+            "t", [Event(payload=b"1", message_id=n, schedule_ts=due[n]) for n in due]
+        )
+
+        def flaky(call):
+            return rng.choice([after(0.2)] * 12 + [after(0, 500), after(0, 503), hang])(call)
+
+        receiver.respond, senders = flaky, set()
+        for _ in range(3):
+            await trio.sleep(3)
+            senders.add(name := (await db.webhooks.get("t", "g")).status.node)
+            await nodes[name].kill()
+            await trio.sleep(3)
+            net.servers.clear()
+            await receiver.disconnect()
+            await nodes[name].start()
+            await trio.sleep(1)
+            net.servers[ADDRESS] = receiver.serve
+        await receiver.until(count, within_s=120)
+
+        assert len(senders) > 1
+        assert min(call.at_ms - due[call.id] for call in receiver.calls) >= 0
+        assert all(call.is_signed_with(secret) for call in receiver.calls)
+        assert len({(call.id, call.headers["webhook-id"]) for call in receiver.calls}) == count
+        assert await letters(db) == {}
+
+
+async def test_one_node_sends_and_every_node_reports_it(clock):
+    async with hooked_cluster(clock) as (nodes, db, net):
+        net.receiver.respond = after(0.1)
+        await publish(db, 40)
+        await db.webhooks.create("t", "g", URL, concurrency=3)
+        await net.receiver.until(40)
+        assert len(net.receiver.calls) == 40
+        assert max(call.concurrent for call in net.receiver.calls) == net.receiver.connections == 3
+        for node in nodes.running:
+            (one,) = (await Api(node).get("/webhooks"))["webhooks"]
+            assert one["status"]["delivered"] == 40
+        await db.webhooks.delete("t", "g")
+        assert await db.groups("t") == []
+
+
+async def test_an_isolated_node_stops_sending(clock):
+    async with hooked_cluster(clock) as (nodes, db, net):
+        await db.webhooks.create("t", "g", URL)
+        name = (await db.webhooks.get("t", "g")).status.node
+        await publish(db, 1)
+        await net.receiver.until(1)
+        nodes.hosts.isolate(name, [other for other in nodes.nodes if other != name])
+        await trio.sleep(5)
+        assert not net.receiver.streams
+        await publish(db, 9, "later")
+        await net.receiver.until(10, within_s=10)
+        nodes.hosts.heal()
+
+
+async def test_webhooks_wait_for_the_upgrade(clock):
+    async with hooked_cluster(clock, level=1) as (_, db, _):
+        with pytest.raises(Conflict, match="upgrade"):
+            await db.webhooks.create("t", "g", URL)
