@@ -1,7 +1,8 @@
 """A worker process: a node that labels its log lines and exits with its supervisor.
 
 Only the supervisor runs `python -m chronosdb.node.worker`. Standard input is a pipe that is never
-written to. The worker prints one line on standard output when it is ready.
+written to. The worker prints one line on standard output when it is ready, and then heartbeats
+from its event loop.
 """
 
 from __future__ import annotations
@@ -11,14 +12,16 @@ import os
 import select
 import signal
 import sys
+from contextlib import suppress
 
 import msgspec
+import trio
 
 from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, node_command
 from chronosdb.node.main import run_service
 from chronosdb.node.runtime import gc_tuning
-from chronosdb.node.workers.ready_message import ReadyMessage
+from chronosdb.node.workers.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
 
 
 class _Announcement:
@@ -28,6 +31,15 @@ class _Announcement:
         line = msgspec.json.encode(ReadyMessage(value.address, value.http))
         sys.stdout.buffer.write(line + b"\n")
         sys.stdout.buffer.flush()
+        trio.lowlevel.spawn_system_task(_send_heartbeats, sys.stdout.fileno())
+
+
+async def _send_heartbeats(pipe: int) -> None:
+    with suppress(trio.BrokenResourceError):  # The supervisor is gone.
+        async with trio.lowlevel.FdStream(os.dup(pipe)) as stream:
+            while True:
+                await trio.sleep(HEARTBEAT_S)
+                await stream.send_all(HEARTBEAT)
 
 
 def main() -> None:

@@ -77,6 +77,22 @@ async def test_an_exited_worker_restarts_at_the_same_address(
     assert worker.serving is None
 
 
+async def test_a_worker_is_restarted_once_its_heartbeats_stop(
+    scripted: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(process, "HEARTBEAT_S", 0.02)
+    beats = "for _ in range(100): print(flush=True); time.sleep(0.01)"
+    worker = scripted("import time", SERVES, beats, STAYS)
+    with trio.fail_after(20):
+        async with trio.open_nursery() as nursery:
+            began_s = trio.current_time()
+            await nursery.start(worker.run)
+            while not (worker.restarts and worker.serving):  # noqa: ASYNC110 - no event to wait for
+                await trio.sleep(0.01)
+            assert trio.current_time() - began_s > 1.5
+            nursery.cancel_scope.cancel()
+
+
 async def test_a_failed_restart_is_retried(
     scripted: Callable[..., Worker], monkeypatch: pytest.MonkeyPatch
 ) -> None:

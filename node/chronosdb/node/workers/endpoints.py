@@ -69,7 +69,7 @@ class WorkerEndpoints(Endpoints):
             Metric("worker_up", "1 while the worker is serving.", ["worker"], up),
             Metric(
                 "worker_restarts",
-                "Number of times the worker exited and was restarted.",
+                "Number of times the worker exited or hung and was restarted.",
                 ["worker"],
                 restarts,
                 counts=True,

@@ -1,4 +1,4 @@
-"""Supervision of one worker process: start, restart after an exit, and stop."""
+"""Supervision of one worker process: start, restart after an exit or a hang, and stop."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ import trio
 from chronosdb.node.configuration.setting_sources import PREFIX
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.runtime.backoff import Backoff
-from chronosdb.node.workers.ready_message import READY_DECODER, ReadyMessage
+from chronosdb.node.workers.ready_message import HEARTBEAT_S, READY_DECODER, ReadyMessage
 
 logger = logging.getLogger(__name__)
 
@@ -28,6 +28,8 @@ _PAUSE_MAX_S: Final = 30.0
 _STABLE_S: Final = 10.0
 #: Time allowed beyond a worker's `shutdown_timeout` before it is killed.
 _GRACE_S: Final = 5.0
+#: A serving worker is killed after this many heartbeats in a row are missing.
+_MISSED_MAX: Final = 30
 _EXIT_BAD_CONFIG: Final = 2
 #: The shell's exit code for a command that cannot be executed.
 _NOT_STARTED: Final = 126
@@ -102,11 +104,33 @@ class WorkerProcess:
                 self.address = self.serving.address
                 logger.info("process %s serves on %s", self.name, self.address)
                 task_status.started()
+                await self._kill_if_hung(process)
             return await process.wait()
         finally:
             self.serving = None
             with trio.CancelScope(shield=True):
                 await self._stop(process)
+
+    async def _kill_if_hung(self, process: trio.Process) -> None:
+        """Read heartbeats until the process exits, or kill it if they stop.
+
+        Timeouts are counted, not timed, so that a pause of the whole machine kills nothing.
+        """
+        assert process.stdout is not None
+        missed = 0
+        while missed < _MISSED_MAX:
+            missed += 1
+            with trio.move_on_after(HEARTBEAT_S):
+                if not await process.stdout.receive_some(_LINE_BYTES):
+                    return
+                missed = 0
+        logger.error(
+            "process %s has not responded for %g s and is being killed; its data is safe",
+            self.name,
+            missed * HEARTBEAT_S,
+        )
+        self.serving = None
+        process.kill()
 
     async def _stop(self, process: trio.Process) -> None:
         """Stop the process if it is running, and wait for it to exit."""

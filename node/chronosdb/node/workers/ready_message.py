@@ -1,10 +1,14 @@
-"""The line that a worker sends to its supervisor once it is serving."""
+"""The line that a worker sends to its supervisor once it is serving, and the heartbeats after it."""
 
 from __future__ import annotations
 
 from typing import Final
 
 import msgspec
+
+#: An empty line, so that the ready message still decodes if both arrive together.
+HEARTBEAT: Final = b"\n"
+HEARTBEAT_S: Final = 1.0
 
 
 class ReadyMessage(msgspec.Struct, frozen=True):
