@@ -4,33 +4,40 @@ groups:
   - name: chronosdb
     rules:
       - alert: ChronosDBNoMajority
-        expr: max without (instance, worker) (chronosdb_problem{kind="no_majority"}) > 0
+        expr: avg without (instance, worker) (chronosdb_problem{kind="no_majority"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A majority of the voters is unreachable. Run `chronos cluster status` for details."
       - alert: ChronosDBNoMetadataLeader
-        expr: max without (instance, worker) (chronosdb_problem{kind="no_metadata_leader"}) > 0
+        expr: avg without (instance, worker) (chronosdb_problem{kind="no_metadata_leader"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "The metadata has no reachable Raft leader. Run `chronos cluster status` for details."
       - alert: ChronosDBNoLeader
-        expr: max without (instance, worker) (chronosdb_problem{kind="no_leader"}) > 0
+        expr: avg without (instance, worker) (chronosdb_problem{kind="no_leader"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A partition has no serving leader. Run `chronos cluster status` for details."
       - alert: ChronosDBNoQuorum
-        expr: max without (instance, worker) (chronosdb_problem{kind="no_quorum"}) > 0
+        expr: avg without (instance, worker) (chronosdb_problem{kind="no_quorum"}) > 0.5
         for: 1m
         labels:
           severity: critical
         annotations:
           summary: "A partition has too few reachable replicas to commit. Run `chronos cluster status` for details."
+      - alert: ChronosDBDiskStalled
+        expr: max without (instance, worker) (chronosdb_problem{kind="disk_stalled"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A write to a node's disk has not returned. Run `chronos cluster status` for details."
       - alert: ChronosDBDiskFull
         expr: max without (instance, worker) (chronosdb_problem{kind="disk_full"}) > 0
         for: 1m
@@ -66,6 +73,20 @@ groups:
           severity: warning
         annotations:
           summary: "A node is unreachable or fenced. Run `chronos cluster status` for details."
+      - alert: ChronosDBDiskSlow
+        expr: max without (instance, worker) (chronosdb_problem{kind="disk_slow"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node's disk is far slower than those of its peers. Run `chronos cluster status` for details."
+      - alert: ChronosDBNodeUnsteady
+        expr: max without (instance, worker) (chronosdb_problem{kind="node_unsteady"}) > 0
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node keeps failing, so its partitions stay with others. Run `chronos cluster status` for details."
       - alert: ChronosDBUnderReplicated
         expr: max without (instance, worker) (chronosdb_problem{kind="under_replicated"}) > 0
         for: 5m

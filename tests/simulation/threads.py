@@ -30,12 +30,15 @@ _END: Final = None
 class SteppedThreads:
     """A simulated implementation of `chronosdb.node.runtime.environment.Threads`.
 
-    `delay_s` returns the duration of each disk call; 0 means no pause. If `delay_s` is None, all
-    work runs inline without threads.
+    `delay_s` returns the duration of each disk call; 0 means no pause. If `delay_s` is None, or
+    while `is_instant` returns True, work runs inline without threads.
     """
 
-    def __init__(self, delay_s: Callable[[str], float] | None) -> None:
+    def __init__(
+        self, delay_s: Callable[[str], float] | None, is_instant: Callable[[], bool] = bool
+    ) -> None:
         self._delay_s = delay_s
+        self._is_instant = is_instant if delay_s else lambda: True
         self._killed = False
         #: The running worker, or None while the event loop runs.
         self._current: _Worker | None = None
@@ -47,7 +50,7 @@ class SteppedThreads:
         """Run `function` in a worker. Only `kill` interrupts it; cancellation does not."""
         await trio.lowlevel.checkpoint()
         self._need_process()
-        if self._delay_s is None:
+        if self._is_instant():
             return function(*args)
         worker = self._idle.pop() if self._idle else _Worker()
         with trio.CancelScope(shield=True) as scope:
@@ -64,10 +67,12 @@ class SteppedThreads:
 
     async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function` at once, or in a worker if disk calls take time and can be interrupted."""
-        if self._delay_s is not None:
+        if not self._is_instant():
             return await self.run(function, *args)
         self._need_process()
         return function(*args)
+
+    run_urgent = run_inline
 
     def on_disk_call(self, call: str) -> None:
         """Pause the running worker, if any. The disk calls this before each operation."""

@@ -46,6 +46,10 @@ class InlineThreads(Threads):
 
     @override
     async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        return await self.run_urgent(function, *args)
+
+    @override
+    async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         if self._held or self.delay_s is not float:
             return await self.run(function, *args)
         return function(*args)

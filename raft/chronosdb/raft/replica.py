@@ -1,12 +1,14 @@
 """One node's Raft replica of the cluster's metadata. It has no thread or timer of its own.
 
 The owner calls `tick` about every 50 ms, and immediately when `wants_tick_soon` is set. All work
-runs on the owner's thread. Disk calls block: a tick that commits costs one fdatasync.
+runs on the owner's thread. Disk calls block, and a tick that commits costs one fdatasync, unless the
+owner takes them over with `defer_writes`.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NoReturn
 
 from chronosdb.raft.consensus.core import Core
@@ -14,7 +16,7 @@ from chronosdb.raft.consensus.library import Random
 from chronosdb.raft.consensus.messages import check
 from chronosdb.raft.consensus.restricted_vote import RestrictedVote
 from chronosdb.raft.consensus.transport import Message, NoPeers, Transport
-from chronosdb.raft.disk.storage import Storage
+from chronosdb.raft.disk.storage import Storage, Write
 from chronosdb.raft.disk.store import Store
 from chronosdb.raft.errors import MetadataFailedError, NotLeadingError, RefusedError
 from chronosdb.raft.limits import COMMAND_BYTES_MAX
@@ -189,6 +191,26 @@ class Replica:
             self._fail(error)
         self._outcomes.notify()
 
+    def defer_writes(self) -> None:
+        """Stop using the disk, and leave all changes to `take_write`.
+
+        The replica then runs ahead of its files. The owner must hold back each message until the
+        changes made before it are durable, and on a sole voter the results and the view too.
+        """
+        self._store.defer()
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether there are changes that `take_write` has not returned yet."""
+        return self._store.is_dirty
+
+    def take_write(self) -> Write:
+        """Return the blocking work that makes all changes so far durable.
+
+        Run one at a time, in any thread. If it raises MetadataFailedError, close the replica.
+        """
+        return partial(_write_all, self._store.take_writes())
+
     def restrict_vote(self) -> None:
         """Vote only for candidates whose log is at least as new as every other voter's.
 
@@ -270,13 +292,23 @@ class Replica:
         self._failure = error
         self._outcomes.settle_all_unknown("the metadata replica failed before the commit")
         self._outcomes.notify()
-        raise MetadataFailedError(
-            f"metadata stopped: {error}; restart the node to recover its Raft replica"
-        ) from error
+        raise _stopped(error) from error
 
     def _raise_if_stopped(self) -> None:
         assert not self._closed, "the replica was closed"
         if self._failure is not None:
-            raise MetadataFailedError(
-                f"metadata stopped: {self._failure}; restart the node to recover its Raft replica"
-            ) from self._failure
+            raise _stopped(self._failure) from self._failure
+
+
+def _write_all(writes: Sequence[Write]) -> None:
+    try:
+        for write in writes:
+            write()
+    except Exception as error:
+        raise _stopped(error) from error
+
+
+def _stopped(error: Exception) -> MetadataFailedError:
+    return MetadataFailedError(
+        f"metadata stopped: {error}; restart the node to recover its Raft replica"
+    )

@@ -25,7 +25,8 @@ MIB = 1024 * 1024
 def alerting(page):
     """Return the severity, by kind, of the shipped problem alerts whose condition holds on a page."""
     rules = re.findall(
-        r'\((\w+)\{kind="(\w+)"\}\) > 0\n.*\n.*\n +severity: (\w+)', read("configs/alerts.yml")
+        r'\((\w+)\{kind="(\w+)"\}\) > 0(?:\.5)?\n.*\n.*\n +severity: (\w+)',
+        read("configs/alerts.yml"),
     )
     samples = {
         (sample.name, sample.labels.get("kind")): sample.value
@@ -80,6 +81,38 @@ async def test_a_leader_that_cannot_commit(clock):
         await nodes[follower].kill()
         await trio.sleep(3)
         assert (await problems(nodes.any))["no_quorum"].topic == "t"
+
+
+async def test_a_broken_link_between_two_followers_is_not_critical(clock):
+    async with cluster(clock) as nodes:
+        await nodes.topic()
+        leader = await nodes.raft_leader()
+        one, other = (node for node in nodes.running if node is not leader)
+        nodes.hosts.cut(one.name, other.name)
+        nodes.hosts.cut(other.name, one.name)
+        await trio.sleep(15)
+        assert "node_down" in await problems(one)
+        for node in nodes.running:
+            assert {found.severity for found in (await problems(node)).values()} <= {"warning"}
+
+
+async def test_the_critical_problems_of_an_isolated_node_alert_only_if_most_nodes_agree(clock):
+    async with cluster(clock) as nodes:
+        await nodes.topic()
+        for name in ("n1", "n2"):
+            nodes.hosts.cut(name, "n3")
+            nodes.hosts.cut("n3", name)
+        await trio.sleep(15)
+        critical = [
+            kind
+            for node in nodes.running
+            for kind, found in (await problems(node)).items()
+            if found.severity == "critical"
+        ]
+        assert critical == ["no_majority", "no_leader"]
+        for kind in critical:
+            average = f'avg without (instance, worker) (chronosdb_problem{{kind="{kind}"}})'
+            assert f"{average} > 0.5" in rule_file()
 
 
 async def test_a_single_replica_until_more_are_added(clock):

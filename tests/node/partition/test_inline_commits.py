@@ -80,7 +80,7 @@ async def test_partitions_that_are_ready_together_do_not_sync_one_after_another(
         assert len(inline) == 1
 
 
-async def test_the_first_stall_of_a_fast_disk_does_not_cost_a_cluster_node_its_lease(clock, inline):
+async def test_a_cluster_node_never_waits_inline_and_leads_through_a_brief_stall(clock, inline):
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         for n in range(20):
@@ -89,7 +89,7 @@ async def test_the_first_stall_of_a_fast_disk_does_not_cost_a_cluster_node_its_l
         client = await leader.connect()
         with leader.threads.held("_write"):
             request = await client.publish_later(event("stalled"))
-            await trio.sleep(5)
+            await trio.sleep(2)
         await client.reply(request)
         assert not inline
         assert nodes.any.view.topics["t"].leaders == info.leaders

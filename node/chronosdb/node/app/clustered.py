@@ -21,6 +21,7 @@ from chronosdb.node.controller.isr_proposer import IsrProposer
 from chronosdb.node.controller.lifecycle import HeartbeatSender, register_incarnation
 from chronosdb.node.controller.operations import Operations
 from chronosdb.node.controller.options import ControllerOptions
+from chronosdb.node.controller.slow_disks import DiskProbe
 from chronosdb.node.datadir.bootstrap import bootstrap_record_path, peer_addresses, read_secret
 from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
 from chronosdb.node.datadir.worker_identity import is_worker
@@ -30,6 +31,7 @@ from chronosdb.node.groups.owners import ClusterOwners
 from chronosdb.node.groups.reporter import Reporter
 from chronosdb.node.health.overview import LocalStatus, Overview
 from chronosdb.node.health.replicas import corrupt_replicas, replica_sizes, unserved_partitions
+from chronosdb.node.health.sick_nodes import sick_nodes
 from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.integrity.journal import JournalKeeper
 from chronosdb.node.integrity.monitor import QuarantineMonitor
@@ -102,6 +104,7 @@ class ClusterMode:
         self.heartbeats = HeartbeatSender(
             env, me, metadata=metadata, calls=calls, controller=self.controller, options=options
         )
+        self._probe = DiskProbe(env, self._guard.rewrite_mark, options.lease_s)
         self.fanout = Fanout(me, lambda: metadata.view, calls)
         self._proposer = IsrProposer(metadata)
         self.replica_manager = ReplicaManager(
@@ -195,6 +198,7 @@ class ClusterMode:
         overview.add_check(self._storage)
         overview.add_check(partial(corrupt_replicas, self.replica_manager))
         overview.add_check(self._quarantine.problems)
+        overview.add_check(partial(sick_nodes, self.controller))
         return Administration(
             overview,
             Operations(self.metadata, of_workers=of_workers, voters_max=self._config.voters),
@@ -221,7 +225,9 @@ class ClusterMode:
         """
         self._incarnation = await self._register(address)
         data_dir = DataDir(self._config.data_dir)
-        await self._guard.finish(self._me, data_dir, self._departures.preserve)
+        await self._guard.finish(
+            self._me, data_dir, self._departures.preserve, self.metadata.synced
+        )
 
     async def start_heartbeats(self) -> None:
         """Start sending heartbeats, and wait briefly for the controller's permission to lead.
@@ -232,12 +238,16 @@ class ClusterMode:
         assert self._nursery is not None
         leased = trio.Event()
         self.heartbeats.watch(lambda held: leased.set() if held else None)
+        self.heartbeats.on_probe = self._probe.request
         self._nursery.start_soon(self.heartbeats.run, self._incarnation)
         with trio.move_on_after(_LEASE_WAIT_S):
             await leased.wait()
 
     def may_lead(self) -> bool:
         return self.heartbeats.held
+
+    def has_slow_disk(self) -> bool:
+        return self.heartbeats.has_slow_disk
 
     async def metrics(self) -> Sequence[Metric]:
         metadata, peers = self.metadata, self._cluster.peers
@@ -278,6 +288,7 @@ class ClusterMode:
             nursery.start_soon(self._assigner.run)
             nursery.start_soon(reporter.run)
             nursery.start_soon(self._disk_space.run)
+            nursery.start_soon(self._probe.run)
             nursery.start_soon(self._quarantine.run)
 
     async def transfer_leadership(self) -> None:

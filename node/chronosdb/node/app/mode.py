@@ -72,6 +72,10 @@ class NodeMode(Protocol):
         """
         ...
 
+    def has_slow_disk(self) -> bool:
+        """Return whether the controller finds this node's disk far slower than its peers'."""
+        ...
+
     async def metrics(self) -> Sequence[Metric]:
         """Return the metrics that only this kind of node (standalone or clustered) has."""
         ...

@@ -57,6 +57,7 @@ from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
+from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
@@ -111,7 +112,7 @@ class Node:
 
     def __init__(self, config: Config, env: Environment | None = None) -> None:
         self._config = config
-        self._env = env or Environment()
+        self._env = (env or Environment()).watched()
         self._tls = NodeTls(self._env, config)
         self._kafka = KafkaListener(self._env, config, self._tls)
         self._webhooks = WebhookSupport(self._env, config)
@@ -149,6 +150,7 @@ class Node:
             OSError: an address or directory is unavailable.
         """
         env, config = self._env, self._config
+        env.disk_watch.now_s = trio.lowlevel.current_clock().current_time
         self._admin_token = read_admin_token(env.disk, config.admin_token_file)
         data_dir = DataDir(config.data_dir)
         for directory in (data_dir.path, data_dir.partitions, data_dir.raft):
@@ -255,6 +257,12 @@ class Node:
             nursery.cancel_scope.cancel()
 
     def _report_ready(self, identity: Identity, mode: NodeMode) -> None:
+        def disk_fault() -> str:
+            if self._env.disk_watch.is_stalled():
+                return "DISK STALLED"
+            return "DISK SLOW" if mode.has_slow_disk() else ""
+
+        self._health.disk_fault = disk_fault
         self._health.has_lease = mode.may_lead
         self._health.in_sync = lambda: mode.metadata.view.is_in_sync(identity.node_id)
         self._serving = self._health.ready = True
@@ -303,6 +311,7 @@ class Node:
                 *scrubber.metrics(),
                 *tls_metrics(self._tls),
                 *self._webhooks.metrics(),
+                waiting_metric(self._env.disk_watch),
                 *(self.service.metrics() if self.service else ()),
                 problem_metric(await overview.problems()),
             ]

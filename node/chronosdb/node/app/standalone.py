@@ -86,6 +86,9 @@ class StandaloneMode:
     def may_lead(self) -> bool:
         return True
 
+    def has_slow_disk(self) -> bool:
+        return False
+
     async def metrics(self) -> Sequence[Metric]:
         return ()
 

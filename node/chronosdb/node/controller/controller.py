@@ -30,9 +30,11 @@ from chronosdb.node.controller.failure_detector import (
     assess_eligibility,
     skewed_clocks,
 )
+from chronosdb.node.controller.failure_history import FailureHistory
 from chronosdb.node.controller.messages import Heartbeat, HeartbeatResponse
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.reassigner import Reassigner
+from chronosdb.node.controller.slow_disks import SlowDisks
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.messages import (
@@ -107,6 +109,10 @@ class Controller:
         self._metadata = metadata
         self._options = options
         self._detector = FailureDetector(options.fence_s, trio.current_time())
+        self._disks = SlowDisks(options.fence_s)
+        self._history = FailureHistory(options.settled_ms / 1000)
+        #: When each node's disk last recovered.
+        self._recovered_s: dict[str, float] = {}
         self.elections = Elections(me, metadata, calls)
         self._transfers = LeadershipTransfers(me, calls)
         self._reassigner = Reassigner(
@@ -147,17 +153,34 @@ class Controller:
     @property
     def eligibility(self) -> LeaderEligibility:
         """The nodes' current eligibility to lead partitions."""
+        view, now_s = self._metadata.view, trio.current_time()
+        slow, unsteady = self._disks.slow(now_s), frozenset(self.unsteady())
         return assess_eligibility(
-            self._metadata.view, self._detector, self._skewed, trio.current_time()
+            view, self._detector, self._skewed, now_s, slow=slow, unsteady=unsteady
         )
 
-    def settled_s(self, node: str) -> float:
-        """Return how many seconds a node has been stable, that is, without a heartbeat timeout.
+    def unsteady(self) -> dict[str, tuple[int, float]]:
+        """Return the nodes that keep failing: each one's failures, and its seconds left to wait."""
+        now_s, nodes = trio.current_time(), self._metadata.view.nodes
+        states = NodeState.ALIVE, NodeState.FENCED
+        members = [name for name, node in nodes.items() if node.state in states]
+        return {
+            node: (self._history.count(node, now_s), left_s)
+            for node, delay_s in self._history.delays_s(members, now_s).items()
+            if (left_s := delay_s - self.settled_s(node)) > 0
+        }
 
-        Return 0 if no heartbeat has arrived from the node.
+    def settled_s(self, node: str) -> float:
+        """Return how many seconds a node has been stable, without a heartbeat timeout or slow disk.
+
+        Return 0 if the node is silent.
         """
-        heard = self._detector.last(node)
-        return trio.current_time() - heard.since_s if heard is not None else 0.0
+        heard, now_s = self._detector.last(node), trio.current_time()
+        if heard is None or self._detector.has_timed_out(node, now_s):
+            return 0.0
+        if node in self._disks.slow(now_s):
+            return 0.0
+        return now_s - max(heard.since_s, self._recovered_s.get(node, -inf))
 
     def heartbeat_age_s(self, node: str) -> float:
         """Return the time since a node's last heartbeat."""
@@ -183,11 +206,33 @@ class Controller:
         The response grants or denies the sender a lease: time-limited permission to lead
         partitions.
         """
-        self._detector.record_heartbeat(node, heartbeat, trio.current_time())
+        now_s = trio.current_time()
+        self._detector.record_heartbeat(node, heartbeat, now_s)
+        if self._disks.record(node, heartbeat.disk_ms, now_s):
+            self._disk_changed(node, heartbeat.disk_ms, now_s)
         wall_ms = self._env.clock.now_ms()
         why = self._denial_reason(node, heartbeat)
         lease_ms = 0 if why else min(self._options.lease_ms, round(1000 * self._followed_s()))
-        return HeartbeatResponse(lease_ms, wall_ms, why, self._metadata.applied_index)
+        probe = self._disks.wants_probes(now_s)
+        is_slow = probe and node in self._disks.slow(now_s)
+        applied_index = self._metadata.applied_index
+        return HeartbeatResponse(lease_ms, wall_ms, why, applied_index, probe, is_slow)
+
+    def _disk_changed(self, node: str, disk_ms: int | None, now_s: float) -> None:
+        is_slow = node in self._disks.slow(now_s)
+        if is_slow:
+            self._history.add(node, now_s)
+            logger.warning(
+                "node %s gives up its leaderships: a write to its disk takes %s ms, far longer"
+                " than on its peers; check its volume",
+                node,
+                disk_ms,
+            )
+        else:
+            self._recovered_s[node] = now_s
+            logger.info("node %s: its disk is no longer slower than its peers'", node)
+        if node == self._me:
+            self._metadata.yield_leadership(is_slow)
 
     def _denial_reason(self, node: str, heartbeat: Heartbeat) -> str:
         """Return why a node is denied its lease (permission to lead), or "" if it is granted."""
@@ -247,8 +292,13 @@ class Controller:
     async def _follow_view(self) -> None:
         while True:
             changed = self._metadata.changed
+            self._history.follow(self._metadata.view.nodes, self._was_serving, trio.current_time())
             self._wake.set()
             await changed.wait()
+
+    def _was_serving(self, node: str) -> bool:
+        last = self._detector.last(node)
+        return last is not None and not last.heartbeat.resigns
 
     async def _run_round(self) -> None:
         if self._metadata.is_leader and not self._leads:

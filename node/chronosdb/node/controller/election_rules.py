@@ -140,6 +140,11 @@ def election_result(
     return None if leader is None else leader_change(leadership, leader)
 
 
+def can_elect_among(leadership: PartitionLeadership, nodes: Collection[str]) -> bool:
+    """Return whether the replicas on `nodes` are enough to decide an election; see `winner`."""
+    return sum(node not in nodes for node in leadership.isr) < quorum(len(leadership.isr))
+
+
 def leader_change(leadership: PartitionLeadership, leader: str) -> PartitionChange:
     """Build the metadata change that sets or removes a partition's leader.
 
@@ -167,11 +172,12 @@ def leader_removals(
 
 def _preference(
     leadership: PartitionLeadership, eligibility: LeaderEligibility
-) -> Callable[[str], tuple[bool, bool, int]]:
-    def key(node: str) -> tuple[bool, bool, int]:
+) -> Callable[[str], tuple[bool, bool, bool, int]]:
+    def key(node: str) -> tuple[bool, bool, bool, int]:
         return (
             node != leadership.wanted,
             node not in eligibility.assignable,
+            node in eligibility.unsteady,
             leadership.replicas.index(node),
         )
 

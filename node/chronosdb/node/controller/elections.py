@@ -142,22 +142,22 @@ class Elections:
         """Hold a leader election for each of the given partitions.
 
         Replicas on nodes that may lead are asked first where their logs end. The other in-sync
-        replicas are asked only if those responses do not decide the election.
+        replicas, and those on slow disks, are asked only if that does not decide the election.
         """
-        positions = await self.fencing.positions(leaderships, eligibility.electable)
+        well = replace(eligibility, electable=eligibility.electable - eligibility.slow)
+        positions = await self.fencing.positions(leaderships, well.electable)
         outcomes = {
-            leadership: election_result(leadership, positions[leadership.key], eligibility)
+            leadership: election_result(leadership, positions[leadership.key], well)
             for leadership in leaderships
         }
         open_ = [leadership for leadership, outcome in outcomes.items() if outcome is None]
         if open_:
-            others = {
-                node for leadership in open_ for node in leadership.isr
-            } - eligibility.electable
+            others = {node for leadership in open_ for node in leadership.isr} - well.electable
             for key, more in (await self.fencing.positions(open_, others)).items():
                 positions[key] |= more
             outcomes |= {
-                leadership: election_result(leadership, positions[leadership.key], eligibility)
+                leadership: election_result(leadership, positions[leadership.key], well)
+                or election_result(leadership, positions[leadership.key], eligibility)
                 for leadership in open_
             }
         elected = {
@@ -228,7 +228,7 @@ class Elections:
 
 
 class LeadershipTransfers:
-    """Asks healthy leaders to prepare a leadership transfer."""
+    """Asks live leaders to prepare a leadership transfer."""
 
     def __init__(self, me: str, calls: RpcEndpoint) -> None:
         self._me = me
@@ -246,11 +246,12 @@ class LeadershipTransfers:
         return trio.current_time() < max(again_s, next_s)
 
     async def prepare(
-        self, leaderships: Sequence[PartitionLeadership]
+        self, leaderships: Sequence[PartitionLeadership], slow: Collection[str] = ()
     ) -> list[PartitionLeadership]:
         """Ask each partition's leader to pause writes while its successor catches up.
 
-        Return the partitions whose leadership can now be transferred.
+        A leader on a `slow` disk could not finish its writes, and steps down instead. Return the
+        partitions whose leadership can now be transferred.
         """
         ready: list[PartitionLeadership] = []
         since_s = trio.current_time() - _PAUSE_S
@@ -258,16 +259,18 @@ class LeadershipTransfers:
         async with trio.open_nursery() as nursery:
             for leadership in leaderships:
                 if not self.is_backing_off(leadership):
-                    nursery.start_soon(self._send_request, leadership, ready)
+                    nursery.start_soon(
+                        self._send_request, leadership, leadership.leader in slow, ready
+                    )
         return ready
 
     async def _send_request(
-        self, leadership: PartitionLeadership, ready: list[PartitionLeadership]
+        self, leadership: PartitionLeadership, force: bool, ready: list[PartitionLeadership]
     ) -> None:
         caught_up = False
         with trio.move_on_after(_TRANSFER_TIMEOUT_S):
             try:
-                caught_up = await self._request(leadership)
+                caught_up = await self._request(leadership, force)
             except (RpcFailed, BadMessage) as error:
                 logger.info(
                     "cannot transfer the leadership of %s/%d: %s",
@@ -280,8 +283,8 @@ class LeadershipTransfers:
         else:
             self._failed_s.setdefault(leadership.key, {})[leadership.wanted] = trio.current_time()
 
-    async def _request(self, leadership: PartitionLeadership) -> bool:
-        request = TransferRequest(*leadership.key, leadership.epoch, leadership.wanted)
+    async def _request(self, leadership: PartitionLeadership, force: bool) -> bool:
+        request = TransferRequest(*leadership.key, leadership.epoch, leadership.wanted, force)
         if leadership.leader == self._me:
             return self.here is None or await self.here(request)
         return decode(

@@ -164,10 +164,25 @@ class LeaderEligibility:
     back: tuple[NodeInfo, ...]
     #: Healthy nodes that the metadata shows as lost.
     found: tuple[NodeInfo, ...] = ()
+    #: Nodes whose disks hang or are slow. None of them is assignable.
+    slow: frozenset[str] = frozenset()
+    #: Nodes that keep failing, and have not been well for long enough.
+    unsteady: frozenset[str] = frozenset()
+
+    @property
+    def preferred(self) -> frozenset[str]:
+        """The nodes that should lead wherever one of them can."""
+        return self.assignable - self.unsteady
 
 
 def assess_eligibility(
-    view: ClusterView, detector: FailureDetector, skewed: Collection[str], now_s: float
+    view: ClusterView,
+    detector: FailureDetector,
+    skewed: Collection[str],
+    now_s: float,
+    *,
+    slow: frozenset[str] = frozenset(),
+    unsteady: frozenset[str] = frozenset(),
 ) -> LeaderEligibility:
     """Decide which nodes may lead partitions, from their state, heartbeats and clock skew."""
     nodes = [node for node in view.nodes.values() if not node.has_left]
@@ -196,10 +211,12 @@ def assess_eligibility(
     }
     return LeaderEligibility(
         electable=frozenset(electable),
-        assignable=frozenset(assignable),
+        assignable=frozenset(assignable) - slow,
         lost=tuple(n for n in nodes if n.state is NodeState.ALIVE and n.node not in healthy),
         back=tuple(n for n in nodes if n.state is NodeState.FENCED and n.node in reporting),
         found=tuple(n for n in nodes if n.state is NodeState.LOST and n.node in reporting),
+        slow=slow,
+        unsteady=unsteady,
     )
 
 

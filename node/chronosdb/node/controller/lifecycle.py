@@ -95,6 +95,10 @@ class HeartbeatSender:
         self._wake = Signal()
         self._granted = Signal()
         self._why = ""
+        #: Whether the controller finds this node's disk far slower than its peers'.
+        self.has_slow_disk = False
+        #: Called when a voter asks for measurements of this node's disk.
+        self.on_probe: Callable[[], None] = lambda: None
 
     @property
     def held(self) -> bool:
@@ -198,7 +202,7 @@ class HeartbeatSender:
         self._take(node, response, sent_s)
 
     def _heartbeat(self, node: str) -> Heartbeat:
-        now_s = trio.current_time()
+        now_s, disk_s = trio.current_time(), self._env.disk_watch.delay_s()
         return Heartbeat(
             self._incarnation,
             self._metadata.leader or "",
@@ -206,6 +210,7 @@ class HeartbeatSender:
             round(1000 * (now_s - self._requested_s.setdefault(node, now_s))),
             self._resigns or self._abstains,
             self._still_refused(),
+            None if disk_s is None else round(1000 * disk_s),
         )
 
     def _still_refused(self) -> list[tuple[int, int, int]]:
@@ -228,7 +233,10 @@ class HeartbeatSender:
         return rows
 
     def _take(self, node: str, response: HeartbeatResponse, sent_s: float) -> None:
+        if response.probe:
+            self.on_probe()
         if response.lease_ms:
+            self.has_slow_disk = response.is_slow
             if trio.current_time() >= self._until_s:
                 self._lease += 1
                 self._since = response.applied_index

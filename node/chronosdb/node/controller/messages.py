@@ -37,6 +37,8 @@ class Heartbeat(Struct, frozen=True, array_like=True):
     resigns: bool
     #: (topic id, partition, epoch) that the sender can no longer lead.
     refused: Annotated[list[tuple[_Count, _Count, _Count]], Meta(max_length=REFUSED_MAX)]
+    #: How long a commit waits for the sender's disk; None if that is idle.
+    disk_ms: _Count | None = None
 
 
 class HeartbeatResponse(Struct, frozen=True, array_like=True):
@@ -50,3 +52,7 @@ class HeartbeatResponse(Struct, frozen=True, array_like=True):
     why: Annotated[str, Meta(max_length=200)]
     #: The responder's applied Raft index.
     applied_index: _Count = 0
+    #: Some disk seems slow, so the sender is to measure its own even if it is idle.
+    probe: bool = False
+    #: The sender's disk is far slower than its peers'.
+    is_slow: bool = False

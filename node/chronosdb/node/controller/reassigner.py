@@ -10,7 +10,7 @@ import trio
 
 from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import alter, plan
-from chronosdb.node.controller.election_rules import Key, PartitionLeadership
+from chronosdb.node.controller.election_rules import Key, PartitionLeadership, can_elect_among
 from chronosdb.node.controller.elections import Elections, LeadershipTransfers
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.options import ControllerOptions
@@ -70,14 +70,16 @@ class Reassigner:
     async def run(self) -> None:
         """Periodically advance reassignments while this node is the controller, until cancelled."""
         while True:
-            if self._controller.is_active:
-                await self._run_round(self._metadata.view, self._controller.eligibility)
-                await self._vote(self._metadata.view, self._controller.eligibility)
+            # The vote is first, because a round's commands would wait for a slow leader's disk.
+            for step in (self._vote, self._run_round):
+                if self._controller.is_active:
+                    await step(self._metadata.view, self._controller.eligibility)
             await trio.sleep(_ROUND_S)
 
     async def _run_round(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
         settled, gone = self._settled(eligibility), self._gone(view)
-        inputs = (view.version, eligibility.electable, eligibility.assignable, settled, gone)
+        nodes = eligibility.electable, eligibility.assignable, eligibility.preferred
+        inputs = (view.version, nodes, eligibility.slow, settled, gone)
         if inputs == self._seen:
             return
         moves = reassignment_plan.needed_moves(view, gone)
@@ -103,7 +105,9 @@ class Reassigner:
         leader_moves = reassignment_plan.leaders_to_move(view, eligibility)
         for leadership in sorted([*transfers, *leader_moves], key=self._transfers.is_backing_off):
             urgent.setdefault(leadership.key, leadership)
-        soon = list(urgent.values())
+        # A slow leader steps down before the election, which must therefore succeed without it.
+        well = eligibility.electable - eligibility.slow
+        soon = [one for one in urgent.values() if one.leader in well or can_elect_among(one, well)]
         returns = reassignment_plan.leaders_to_return(view, eligibility, settled)
         returns.sort(key=self._transfers.is_backing_off)
         pace = max(1, round(self._options.returns_per_s * _ROUND_S))
@@ -112,14 +116,14 @@ class Reassigner:
     async def _transfer_leadership(
         self, leaderships: Sequence[PartitionLeadership], eligibility: LeaderEligibility
     ) -> None:
-        ready = await self._transfers.prepare(leaderships)
+        ready = await self._transfers.prepare(leaderships, eligibility.slow)
         if ready:
             await self._controller.elections.hold(ready, eligibility)
 
     def _settled(self, eligibility: LeaderEligibility) -> frozenset[str]:
         least_s = self._options.settled_ms / 1000
         return frozenset(
-            n for n in eligibility.assignable if self._controller.settled_s(n) >= least_s
+            n for n in eligibility.preferred if self._controller.settled_s(n) >= least_s
         )
 
     def _gone(self, view: ClusterView) -> frozenset[str]:
@@ -129,16 +133,18 @@ class Reassigner:
         return frozenset(node for node in fenced if self._controller.heartbeat_age_s(node) > most_s)
 
     async def _vote(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
-        if trio.current_time() < self._votes_s:
+        if trio.current_time() < self._votes_s and self._me not in eligibility.slow:
             return
         self._votes_s = trio.current_time() + _VOTES_S
         try:
-            successors = [node for node in view.voters if node in eligibility.assignable]
-            if self._me not in eligibility.assignable and successors:
+            has_preferred = not eligibility.preferred.isdisjoint(view.voters)
+            fit = eligibility.preferred if has_preferred else eligibility.assignable
+            successors = [node for node in view.voters if node in fit]
+            if self._me not in fit and successors:
                 logger.info(
                     "node %s is transferring the Raft leadership to %s", self._me, successors[0]
                 )
-                await self._metadata.transfer(successors[0])
+                await self._metadata.transfer(successors[0], once=True)
                 return
             gone, voter = removed_voter(view), next_voter(view, eligibility, self._options.voters)
             if gone is not None:

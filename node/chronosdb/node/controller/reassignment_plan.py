@@ -292,16 +292,18 @@ def _prepare_transfer(
 
 
 def leaders_to_move(view: ClusterView, eligibility: LeaderEligibility) -> list[PartitionLeadership]:
-    """List possible leadership transfers away from nodes that are draining or stepping down.
+    """List possible leadership transfers away from nodes that are draining, stepping down or sick.
 
     A partition gets one entry for each in-sync replica that could take over.
     """
+    preferred, assignable = eligibility.preferred, eligibility.assignable
     return [
         leadership_of(topic, p, wanted=successor)
         for topic in view.topics.values()
         for p, leader in enumerate(topic.leaders)
-        if leader in eligibility.electable and leader not in eligibility.assignable
-        for successor in _in_sync(topic, p, eligibility.assignable)
+        if leader in eligibility.electable and leader not in preferred
+        for successor in _in_sync(topic, p, preferred)
+        or ([] if leader in assignable else _in_sync(topic, p, assignable))
     ]
 
 

@@ -19,6 +19,16 @@ class Alert(NamedTuple):
     summary: str
 
 
+#: A node that is cut off reports these while the others serve, so most nodes must agree.
+_BY_MAJORITY: Final = frozenset(
+    {
+        ProblemKind.NO_MAJORITY,
+        ProblemKind.NO_METADATA_LEADER,
+        ProblemKind.NO_LEADER,
+        ProblemKind.NO_QUORUM,
+    }
+)
+
 #: Conditions that a node cannot report itself, or that need the history of a metric.
 _SYMPTOMS: Final = (
     Alert(
@@ -83,9 +93,10 @@ def rule_file() -> str:
 
 def _problem_alert(kind: ProblemKind) -> Alert:
     # Every node reports the whole cluster's problems; one alert is enough.
+    reports = f'without (instance, worker) (chronosdb_problem{{kind="{kind.code}"}})'
     return Alert(
         kind.name.title().replace("_", ""),
-        f'max without (instance, worker) (chronosdb_problem{{kind="{kind.code}"}}) > 0',
+        f"avg {reports} > 0.5" if kind in _BY_MAJORITY else f"max {reports} > 0",
         kind.severity,
         kind.alert_after,
         f"{kind.summary} Run `chronos cluster status` for details.",

@@ -6,7 +6,7 @@ The metadata alone is not enough: without a majority it cannot change, and goes 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from chronosdb.node.health.pacer import Pacer
@@ -33,14 +33,21 @@ class PartitionSurvey:
 
 
 async def survey_partitions(
-    view: ClusterView, readings: Mapping[str, NodeReading], *, expect_replicas: bool
+    view: ClusterView,
+    readings: Mapping[str, NodeReading],
+    *,
+    expect_replicas: bool,
+    heard: Collection[str] = (),
 ) -> PartitionSurvey:
-    """Check each partition's leader and replicas against the nodes' status reports, `readings`."""
-    survey, pacer = PartitionSurvey(), Pacer()
+    """Check each partition's leader and replicas against the nodes' status reports, `readings`.
+
+    The nodes in `heard` are known to be running, with or without a report.
+    """
+    survey, pacer, running = PartitionSurvey(), Pacer(), {*readings, *heard}
     up = {
         name
         for name, node in view.nodes.items()
-        if name in readings and node.state in {NodeState.ALIVE, NodeState.DRAINING}
+        if name in running and node.state in {NodeState.ALIVE, NodeState.DRAINING}
     }
     unserved = {(name, *one) for name, reading in readings.items() for one in reading.unserved}
     for topic in view.topics.values():
@@ -50,7 +57,7 @@ async def survey_partitions(
             survey.moving += bool(topic.target(index))
             survey.led[leader] += 1
             survey.replicas.update(topic.replicas[index])
-            served = leader in readings and (leader, topic.id, index) not in unserved
+            served = leader in running and (leader, topic.id, index) not in unserved
             for kind in _faults(topic, index, up, served=served, expect_replicas=expect_replicas):
                 survey.affected[kind] += 1
                 affected.setdefault(kind, []).append(index)

@@ -24,6 +24,8 @@ from chronosdb.wire.problems import ProblemKind
 
 #: How long a status request waits for unresponsive nodes.
 _WITHIN_MS: Final = 1_500
+#: A node counts as up for this long after a heartbeat.
+_HEARD_MS: Final = 1_000
 
 _version = cache(version)
 
@@ -125,7 +127,11 @@ class Overview:
     async def _cluster(self, view: ClusterView, reports: _Reports) -> m.ClusterState:
         members = {name: info for name, info in sorted(view.nodes.items()) if not info.has_left}
         expect_replicas = len(members) > 1 and not self._one_machine
-        survey = await survey_partitions(view, reports.readings, expect_replicas=expect_replicas)
+        # A node that the controller hears from is serving, even if this node cannot reach it.
+        heard = {name for name, one in reports.heard.items() if one.silent_ms < _HEARD_MS}
+        survey = await survey_partitions(
+            view, reports.readings, expect_replicas=expect_replicas, heard=heard
+        )
         voters = view.voters or (self._node_id,)
         nodes = [
             _node(info, name in voters, reports, survey.led[name], survey.replicas[name])
@@ -160,7 +166,9 @@ class Overview:
             self._version,
             list(readings.heard()),
             lags,
-            problems=tuple(msgspec.structs.replace(one, node=self._node_id) for one in problems),
+            problems=tuple(
+                msgspec.structs.replace(one, node=one.node or self._node_id) for one in problems
+            ),
             unserved=() if readings.unserved is None else tuple(await readings.unserved()),
             calendar=self._calendar,
             disk_bytes=readings.disk_bytes(),

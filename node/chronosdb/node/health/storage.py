@@ -1,4 +1,4 @@
-"""Finds a node's storage problems: low disk space, and consumer groups that block retention."""
+"""Finds a node's storage problems: a stalled or full disk, and groups that block retention."""
 
 from __future__ import annotations
 
@@ -13,7 +13,9 @@ from chronosdb.node.controller.disk_space import full_threshold
 from chronosdb.node.health.pacer import Pacer
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.partition.partition import retention_for
+from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
@@ -26,7 +28,7 @@ _FILLING_SHARE: Final = 0.8
 
 @dataclass(frozen=True, slots=True)
 class StorageCheck:
-    """A health check for low disk space, and for consumer groups that block log retention."""
+    """A health check for a stalled or full disk, and for groups that block log retention."""
 
     env: Environment
     #: Any directory on the data volume.
@@ -38,8 +40,18 @@ class StorageCheck:
     log_sizes: Callable[[], Iterable[tuple[str, int]]]
 
     async def __call__(self) -> list[Problem]:
-        """Return this node's current disk space and log retention problems."""
-        return [*await self._disk_problems(), *await self._pinned_logs()]
+        """Return this node's current disk and log retention problems."""
+        return [*self._stall(), *await self._disk_problems(), *await self._pinned_logs()]
+
+    def _stall(self) -> list[Problem]:
+        watch = self.env.disk_watch
+        if not watch.is_stalled():
+            return []
+        message = (
+            f"a write to the disk has not returned for {watch.waiting_s():.0f} s; check the volume"
+            " and the kernel's log"
+        )
+        return [ProblemKind.DISK_STALLED.problem(message)]
 
     def disk_bytes(self) -> tuple[int, int]:
         """Return the free space on the data volume, and the size of this node's logs."""
@@ -84,6 +96,12 @@ class StorageCheck:
                 pinned[partition.id.topic, None] += nbytes
             await pacer.step()
         return [_pinned(topic, group, nbytes) for (topic, group), nbytes in pinned.most_common()]
+
+
+def waiting_metric(watch: DiskWatch) -> Metric:
+    """Build the gauge that shows a hung write, which no histogram of finished writes can."""
+    about = "The age of the oldest write or fsync that has not returned; 0 if there is none."
+    return Metric("disk_write_waiting_seconds", about, [], [((), watch.waiting_s())])
 
 
 def _pinned(topic: str, group: str | None, nbytes: int) -> Problem:

@@ -58,6 +58,10 @@ class Cell:
             self.value = value
             self._file.write(_encode(*self._key, value), self.position)
 
+    def write(self) -> None:
+        """Write `value`, which the caller has assigned, to the file, without an fsync."""
+        self._file.write(_encode(*self._key, self.value), self.position)
+
 
 class Watermarks:
     """A file that records how far each of a node's logs was fsynced and committed.

@@ -2,15 +2,20 @@
 
 Any node accepts a command and forwards it to the Raft leader, with the same request id on every
 attempt. The call returns once the local view shows the command's effect.
+
+The replica runs on the event loop, ahead of its files, which a thread writes. Its messages wait for
+that thread, so what several voters commit is durable. A sole voter's view and results must wait too.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from typing import Final, Protocol
+from functools import partial
+from typing import Final, NamedTuple, Protocol
 
 import trio
 
@@ -98,8 +103,19 @@ class RaftGuard(Protocol):
     def check_raft(self, replica: Replica) -> None:
         """Check at startup whether this node's Raft files were replaced by an older copy."""
 
-    def track_raft(self, replica: Replica) -> None:
-        """Save the Raft term and applied index, so that a restart can detect stale Raft files."""
+    def track_raft(self, replica: Replica) -> Callable[[], None] | None:
+        """Return the blocking work, if any, that saves the Raft term and applied index.
+
+        A restart can then detect stale Raft files. Run it once the replica's changes are durable.
+        """
+
+
+class _Applied(NamedTuple):
+    """What the replica had applied at one moment."""
+
+    last_index: int
+    view: ClusterView
+    is_ready: bool
 
 
 class Metadata:
@@ -119,6 +135,8 @@ class Metadata:
         self._cluster = cluster
         #: All other nodes; also those that the view does not show yet, after a restart.
         self._members: dict[str, PeerInfo] = {}
+        self._members_changed = Signal()
+        self._channel: RaftChannel | None = None
         try:
             self._replica = self._open(cluster)
         except StorageCorruptError as error:
@@ -128,6 +146,17 @@ class Metadata:
         self._guard = guard
         if guard is not None:
             guard.check_raft(self._replica)
+        self._replica.defer_writes()
+        self._applied = self._applied_now()
+        #: Whether a write of the replica's changes is under way, or has failed.
+        self._is_writing = False
+        self._must_write = Signal()
+        #: The last entry that this node committed as the sole voter.
+        self._alone_index = 0
+        #: Results, each with the index that the view must show first.
+        self._results: deque[tuple[int, Future[Outcome], Result]] = deque()
+        #: Set when the next write has ended.
+        self._written = trio.Event()
         # Unique per start, so that restarted sequence numbers do not look like retries. The node
         # name is only for readability.
         self._client_id = f"{node_id[:_SHOWN_CHARS]}/{env.random.getrandbits(64):016x}"
@@ -166,7 +195,7 @@ class Metadata:
                 clock=trio.current_time,
                 rng=env.random,
             )
-        channel = RaftChannel(cluster.peers, self._deliver)
+        self._channel = RaftChannel(cluster.peers, self._deliver, self._is_durable)
         reported = {**cluster.bootstrap_record.peers, **cluster.named}
         first = {name: PeerInfo(address) for name, address in reported.items()}
         self._members = first | read_peer_list(env.disk, f"{self._directory}/roster")
@@ -180,7 +209,7 @@ class Metadata:
             node_id=self._node_id,
             peers=tuple(cluster.bootstrap_record.peers),
             learner=cluster.bootstrap_record.joins,
-            transport=channel,
+            transport=self._channel,
             clock=trio.current_time,
             rng=env.random,
             options=cluster.options,
@@ -189,7 +218,7 @@ class Metadata:
     @property
     def view(self) -> ClusterView:
         """An immutable snapshot of the metadata that this node has applied."""
-        return self._replica.view
+        return self._applied.view
 
     @property
     def changed(self) -> trio.Event:
@@ -212,12 +241,12 @@ class Metadata:
     @property
     def ready(self) -> bool:
         """Whether this node has applied everything committed before the current Raft term."""
-        return self._replica.ready
+        return self._applied.is_ready and self._replica.ready
 
     @property
     def applied_index(self) -> int:
         """The index of the last Raft entry applied to this node's copy of the metadata."""
-        return self._replica.applied_index
+        return self._applied.last_index
 
     @property
     def term(self) -> int:
@@ -251,43 +280,116 @@ class Metadata:
         return one.leader is None or not (one.ready and one.has_leader_contact)
 
     async def _drive(self, tick_s: float, task_status: trio.TaskStatus[None]) -> None:
-        started, last_s = False, trio.current_time()
         try:
-            while True:
-                if trio.current_time() - last_s > tick_s + _STALL_S:
-                    await _let_others_catch_up()
-                    self._replica.resume()
-                last_s = trio.current_time()
-                self._tick()
-                if self._replica.ready and not started:
-                    started = True
-                    task_status.started()
-                if self._replica.wants_tick_soon:
-                    await trio.lowlevel.checkpoint()
-                else:
-                    with trio.move_on_after(tick_s):
-                        await self._wake.wait()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._keep_writing)
+                nursery.start_soon(self._keep_roster)
+                await self._keep_ticking(tick_s, task_status)
         finally:
             self._stopped = True
             self._replica.close()
+            for _, reply, _ in self._results:
+                reply.set(OutcomeUnknownError("the metadata closed before the result was durable"))
+
+    async def _keep_ticking(self, tick_s: float, task_status: trio.TaskStatus[None]) -> None:
+        started, last_s = False, trio.current_time()
+        while True:
+            if trio.current_time() - last_s > tick_s + _STALL_S:
+                await _let_others_catch_up()
+                self._replica.resume()
+            last_s = trio.current_time()
+            self._tick()
+            if self.ready and not started:
+                started = True
+                task_status.started()
+            if self._replica.wants_tick_soon:
+                await trio.lowlevel.checkpoint()
+            else:
+                with trio.move_on_after(tick_s):
+                    await self._wake.wait()
 
     def _tick(self) -> None:
-        self._replica.tick()
-        if self._guard is not None:
-            self._guard.track_raft(self._replica)
-        self._ticked.set()
-        self._ticked = trio.Event()
-        view, leader = self._shown
-        if self._replica.view is not view or self._replica.leader != leader:
-            self._shown = self._replica.view, self._replica.leader
-            self._changed.set()
-            self._changed = trio.Event()
+        replica = self._replica
+        was_alone = replica.is_standalone
+        replica.tick()
+        applied = self._applied_now()
+        if was_alone or replica.is_standalone:
+            self._alone_index = applied.last_index
+        if replica.is_dirty or applied != self._applied:
+            self._must_write.set()
+        is_safe = self._alone_index <= self.applied_index or self._is_durable()
+        self._show(applied if is_safe else self._applied)
         if self._cluster is not None:
-            if self._known is not self._replica.view:
-                self._update_peers()
             self._commit_initial_voters()
             if self._cluster.peers.removal_error is not None:
                 raise self._cluster.peers.removal_error
+
+    def _applied_now(self) -> _Applied:
+        return _Applied(self._replica.applied_index, self._replica.view, self._replica.ready)
+
+    def _is_durable(self) -> bool:
+        return not (self._is_writing or self._replica.is_dirty)
+
+    def _show(self, applied: _Applied) -> None:
+        """Make `applied` the view that the node acts on, unless that is newer already."""
+        if applied.last_index >= self._applied.last_index:
+            self._applied = applied
+        while self._results and self._results[0][0] <= self.applied_index:
+            _, reply, result = self._results.popleft()
+            reply.set(result)
+        self._ticked.set()
+        self._ticked = trio.Event()
+        view, leader = self._shown
+        if self.view is not view or self._replica.leader != leader:
+            self._shown = self.view, self._replica.leader
+            self._changed.set()
+            self._changed = trio.Event()
+        if self._cluster is not None and self._known is not self.view:
+            self._update_peers()
+
+    async def _keep_writing(self) -> None:
+        """Make the replica's changes durable, and then release what has waited for them."""
+        channel, run = self._channel, self._env.threads.run_urgent
+        while True:
+            await self._must_write.wait()
+            applied, written, self._written = self._applied_now(), self._written, trio.Event()
+            marks = None if self._guard is None else self._guard.track_raft(self._replica)
+            if channel is not None:
+                channel.begin_write()
+            if self._replica.is_dirty:
+                self._is_writing = True
+                await run(self._replica.take_write())
+                self._is_writing = False
+                self._must_write.set()  # Messages may have been held meanwhile.
+                self._wake.set()
+            if channel is not None:
+                channel.end_write()
+            self._show(applied)
+            if marks is not None:
+                await run(marks)
+            written.set()
+
+    async def _keep_roster(self) -> None:
+        run, path = self._env.threads.run_urgent, f"{self._directory}/roster"
+        while True:
+            await self._members_changed.wait()
+            await run(write_peer_list, self._env.disk, path, self._members)
+
+    def _hold_result(self, reply: Future[Outcome], outcome: Outcome) -> None:
+        if isinstance(outcome, Result):
+            self._results.append((self._replica.applied_index, reply, outcome))
+        else:
+            reply.set(outcome)
+
+    async def synced(self) -> None:
+        """Wait until this node's own files hold everything that it has applied."""
+        self._must_write.set()
+        await self._written.wait()
+
+    def yield_leadership(self, yields: bool) -> None:
+        """Set whether the other voters should replace this Raft leader if a write holds it up."""
+        if self._channel is not None:
+            self._channel.yields = yields
 
     async def change(self, command: Command, *, as_leader: bool = False) -> Result:
         """Commit a client's change to topics or consumer groups through Raft.
@@ -361,17 +463,23 @@ class Metadata:
             return await self.submit(Noop())
         return await self.submit(ChangeVoters(voters, view.voters_base))
 
-    async def transfer(self, to: str) -> None:
+    async def transfer(self, to: str, *, once: bool = False) -> None:
         """Transfer the Raft leadership to voter `to`, and wait until this node sees it lead.
+
+        With `once`, the election of any other node ends the wait too.
 
         Raises:
             Timeout: the transfer did not complete.
         """
+
+        def is_done() -> bool:
+            return self.leader == to or (once and self.leader not in {None, self._node_id})
+
         with trio.move_on_after(_SUBMIT_TIMEOUT_S):
-            while self._replica.leader != to:
+            while not is_done():
                 await self._request_transfer(to)
                 with trio.move_on_after(_ATTEMPT_S):
-                    while self._replica.leader != to:
+                    while not is_done():
                         await self._ticked.wait()
             return
         raise Timeout(f"cannot make {to} the Raft leader: it must be a connected, caught-up voter")
@@ -428,7 +536,7 @@ class Metadata:
                 return OutcomeUnknownError(str(error))
             outcome, applied_index = forwarding.unpack(response)
             if isinstance(outcome, Result):
-                while self._replica.applied_index < applied_index:
+                while self.applied_index < applied_index:
                     await self._ticked.wait()
             return outcome
         return OutcomeUnknownError(f"Raft leader {leader} did not respond within {_ATTEMPT_S} s")
@@ -437,7 +545,7 @@ class Metadata:
         if self._stopped:
             return OutcomeUnknownError("the metadata is closed")
         reply = Future[Outcome]()
-        self._replica.submit(request, reply.set)
+        self._replica.submit(request, partial(self._hold_result, reply))
         self._wake.set()
         return await reply.get()
 
@@ -448,7 +556,7 @@ class Metadata:
         except RaftError as error:
             return forwarding.pack(RefusedError(str(error)), 0)
         outcome = await self._submit_here(request)
-        return forwarding.pack(outcome, self._replica.applied_index)
+        return forwarding.pack(outcome, self.applied_index)
 
     async def _serve_transfer(self, _peer: str, body: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
@@ -503,14 +611,14 @@ class Metadata:
 
     def _update_peers(self, reported: Mapping[str, PeerInfo] | None = None) -> None:
         assert self._cluster is not None
-        self._known = view = self._replica.view
+        self._known = view = self.view
         members = peers_of({**self._members, **(reported or {})}, view.nodes)
         me = members.pop(self._node_id, None)
         if me is not None and me.removed:
             raise RemovedFromCluster(f"node {self._node_id} was removed from the cluster for good")
         if members != self._members:
-            write_peer_list(self._env.disk, f"{self._directory}/roster", members)
             self._members = members
+            self._members_changed.set()
         self._cluster.peers.set_peers(members)
 
     def _deliver(self, peer: str, message: Message) -> None:

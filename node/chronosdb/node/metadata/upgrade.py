@@ -46,6 +46,7 @@ class Finalizer:
         identity = read_identity(env, self._data_dir)
         assert identity is not None
         self._identity = identity
+        self._pinning = trio.Lock()
         #: Since when every node has supported the new level, by the monotonic clock.
         self._upgraded_since_s: float | None = None
         if cluster is not None:
@@ -82,7 +83,7 @@ class Finalizer:
         mixed = any(node.level not in {None, self._supported} for node in self._nodes())
         if wanted and not mixed and self.level < self._supported:
             try:
-                self._pin(self._supported)
+                await self._pin(self._supported)
             except Overloaded as error:
                 logger.warning("the upgrade is not finalized: %s", error)
             else:
@@ -101,7 +102,7 @@ class Finalizer:
             return
         if blockers := self._blockers():
             raise Conflict(f"cannot finalize the upgrade: {'; '.join(blockers)}")
-        self._pin(self._supported)
+        await self._pin(self._supported)
         for node in self._nodes():
             if node.name != self._identity.node_id:
                 await self._pin_peer(node.name)
@@ -116,7 +117,7 @@ class Finalizer:
         while True:
             changed = self._metadata.changed
             try:
-                self._pin(self.level)
+                await self._pin(self.level)
                 if self.level >= self._supported:
                     return
                 if self._is_due() and not self._blockers():
@@ -166,13 +167,18 @@ class Finalizer:
         await self._metadata.submit(PutClusterSettings(settings))
         logger.info("the feature level is now %d", self.level)
 
-    def _pin(self, level: int) -> None:
-        if level <= self._identity.pinned_level:
-            return
+    async def _pin(self, level: int) -> None:
+        async with self._pinning:
+            if level > self._identity.pinned_level:
+                await self._write_pin(level)
+
+    async def _write_pin(self, level: int) -> None:
         if self._cluster is not None and level <= self.level:
             self._cluster.peers.require_level(level)  # Even if the disk is full.
         try:
-            self._identity = pin_level(self._env, self._data_dir, self._identity, level)
+            self._identity = await self._env.threads.run(
+                pin_level, self._env, self._data_dir, self._identity, level
+            )
         except DiskFull:
             raise Overloaded(
                 f"node {self._identity.node_id} has no disk space to record the new feature level:"
@@ -202,7 +208,7 @@ class Finalizer:
         if len(body) != 1 or body[0] > self._supported:
             return f"node {self._identity.node_id} supports only level {self._supported}".encode()
         try:
-            self._pin(body[0])
+            await self._pin(body[0])
         except Overloaded as error:
             return error.message.encode()
         return b""

@@ -181,6 +181,8 @@ class TransferRequest(Struct, frozen=True, array_like=True):
     partition: _Number
     epoch: _Epoch
     to: str
+    #: The leader is to step down at once, without waiting for its disk or for `to`.
+    force: bool = False
 
 
 class RecordRequest(Struct, frozen=True, array_like=True):

@@ -257,6 +257,8 @@ class ReplicaManager:
         ]
         for replica, epoch in held:
             replica.see(epoch)
+        if self._env.disk_watch.is_stalled():
+            return FenceResponse([])
         async with self._fences_lock:
             wants = {replica.identity.directory: epoch for replica, epoch in held}
             try:
@@ -272,9 +274,15 @@ class ReplicaManager:
     async def prepare_transfer(self, request: TransferRequest) -> bool:
         """Pause writes briefly so that the transfer target can catch up.
 
-        Return False if the target is not ready in time, or if this node is not the leader.
+        Return False if the target is not ready in time, or if this node is not the leader. With
+        `force`, step down instead of pausing.
         """
         replica = self._replicas.get((request.topic_id, request.partition))
+        if request.force:
+            is_ready = await could_lead(self._calls, request)
+            if is_ready and replica is not None:
+                replica.see(request.epoch + 1)
+            return is_ready
         leader = None if replica is None else replica.leadership
         if leader is None or leader.epoch != request.epoch:
             return False
@@ -344,6 +352,10 @@ class ReplicaManager:
         except BadMessage as error:
             logger.warning("peer %s sent a bad request: %s", peer, error)
             respond(b"")
+            return
+        if self._env.disk_watch.is_stalled():
+            # Requests would pile up, and at last take the place of the peer's heartbeats.
+            respond(encode(AppendResponse([AppendResult(Status.AGAIN, 0)] * len(items))))
         else:
             self._loop.writers.soon(partial(self._append_all, items, respond))
 

@@ -17,13 +17,14 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable
+from functools import partial
 from hashlib import blake2b
 from typing import Final
 
 import trio
 
 from chronosdb.node.integrity.quarantine import Manifest, quarantine
-from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks
+from chronosdb.node.integrity.watermarks import NODE, Cell, Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import has_replica, is_being_removed
 from chronosdb.node.replication.fences import Fences
@@ -83,16 +84,24 @@ class RollbackGuard:
         else:
             self._directory.set(self._identity)
 
-    def track_raft(self, replica: Replica) -> None:
-        """Record the Raft term and applied index, so that a later start can detect a rollback."""
-        self._term.set(replica.term)
+    def track_raft(self, replica: Replica) -> Callable[[], None] | None:
+        """Note the Raft term and applied index, so that a later start can detect a rollback.
+
+        Return the blocking work that writes them, if they have changed.
+        """
+        values = {self._term: replica.term}
         # The applied index starts low after a restart. Entry 1 counts as applied without a sync.
         if replica.applied_index > max(1, self._index.value):
-            self._index.set(replica.applied_index)
+            values[self._index] = replica.applied_index
         index = self._entry.value // _TERM_MODULUS
         if self._entry.value != _ENTRY_LOST and replica.applied_index >= max(2, index):
             is_kept = _entry_id(replica, index) in {0, self._entry.value}
-            self._entry.set(_entry_id(replica, replica.applied_index) if is_kept else _ENTRY_LOST)
+            newest = _entry_id(replica, replica.applied_index)
+            values[self._entry] = newest if is_kept else _ENTRY_LOST
+        changed = [cell for cell, value in values.items() if value != cell.value]
+        for cell in changed:
+            cell.value = values[cell]
+        return partial(_write, changed) if changed else None
 
     def check_incarnation(self, incarnation: int) -> None:
         """Check whether the data directory is an old copy that has missed a start of this node.
@@ -113,8 +122,17 @@ class RollbackGuard:
         self._incarnation.set(incarnation)
         self._watermarks.sync()
 
+    def rewrite_mark(self) -> None:
+        """Write a watermark again and sync it. This changes nothing, but exercises the disk."""
+        self._incarnation.write()
+        self._watermarks.sync()
+
     async def finish(
-        self, me: str, data_dir: DataDir, preserve: Callable[[PartitionId], Awaitable[None]]
+        self,
+        me: str,
+        data_dir: DataDir,
+        preserve: Callable[[PartitionId], Awaitable[None]],
+        synced: Callable[[], Awaitable[None]],
     ) -> None:
         """Complete the startup check for a data directory that was restored to an older state.
 
@@ -122,12 +140,15 @@ class RollbackGuard:
 
         Call this after the cluster has recorded this start, and before the replicas open. The
         `preserve` callback can save the log of each replica that was reassigned while the node was
-        down.
+        down. `synced` waits until the Raft files hold all that is applied.
 
         Raises:
             DiskFull: the node cannot start.
         """
         assert self._replica is not None
+        index = self._replica.applied_index
+        entry = _entry_id(self._replica, index)
+        await synced()
         checked: set[PartitionId] = set()
         # The metadata can remove more replicas while others are being checked.
         while removed := [one for one in self._sort_logs(me, data_dir) if one not in checked]:
@@ -136,8 +157,8 @@ class RollbackGuard:
                 for identity in removed:
                     nursery.start_soon(preserve, identity)
         view = self._replica.view
-        self._entry.set(_entry_id(self._replica, self._replica.applied_index))
-        self._index.set(self._replica.applied_index)
+        self._entry.set(entry)
+        self._index.set(index)
         held = [
             PartitionId(topic.name, topic.id, index)
             for topic in view.topics.values()
@@ -192,6 +213,11 @@ class RollbackGuard:
         )
         self._directory.set(_SUSPECT)
         self._watermarks.sync()
+
+
+def _write(cells: list[Cell]) -> None:
+    for cell in cells:
+        cell.write()
 
 
 def _entry_id(replica: Replica, index: int) -> int:

@@ -11,7 +11,7 @@ import logging
 import random
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Protocol, TypeVar, TypeVarTuple
 
@@ -21,6 +21,7 @@ from typing_extensions import override
 from chronosdb import wal
 from chronosdb.node.runtime.alarm import Alarm
 from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
 from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
 from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.raft import LATEST_LEVEL
@@ -41,8 +42,12 @@ class Threads(Protocol):
         """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
         ...
 
+    async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Run `function` as `run` does, but ahead of the calls that wait for a thread."""
+        ...
+
     async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run brief disk work on the event loop. It is async so that tests can delay it."""
+        """Run brief, urgent disk work. Other tasks run meanwhile only if it is not brief."""
         ...
 
 
@@ -163,3 +168,10 @@ class Environment:
     discard_views: Callable[[str], None] = _destroy_level_kv
     #: Inside this context, a fatal signal such as SIGBUS leaves a report in the file at a path.
     record_crashes: Callable[[str], AbstractContextManager[object]] = _record_crashes
+    #: Times the writes to `disk` in an environment that `watched` has returned.
+    disk_watch: DiskWatch = field(default_factory=DiskWatch, kw_only=True)
+
+    def watched(self) -> Environment:
+        """Return this environment with a new `disk_watch`, which sees every write to the disk."""
+        watch = DiskWatch()
+        return replace(self, disk=WatchedDisk(self.disk, watch), disk_watch=watch)

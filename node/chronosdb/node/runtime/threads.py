@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import queue
+import select
 import sys
 import threading
 from collections.abc import Callable
@@ -20,6 +21,8 @@ Ts = TypeVarTuple("Ts")
 
 #: Maximum concurrent calls; further calls wait.
 _THREADS: Final = 40
+#: How long the event loop stands still for work that is expected to be brief.
+_INLINE_MS: Final = 5
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
 _SWITCH_INTERVAL_S: Final = 0.0005
@@ -46,22 +49,33 @@ class WorkerThreads:
         except trio.WouldBlock:
             await self._slots.acquire()
         try:
-            worker = self._idle.pop() if self._idle else _Worker()
-            call = _Call(function, args)
-            await worker.run(call)
-            # Skipped if the event loop crashed, because the call may still be running.
-            self._idle.append(worker)
+            return await self._run(function, args, 0)
         finally:
             self._slots.release()
+
+    async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Run `function(*args)` in a thread beyond the limit. Only a few tasks may do this."""
+        return await self._run(function, args, 0)
+
+    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Run `function(*args)` as `run_urgent` does, but block for the first few milliseconds.
+
+        The thread then has the interpreter to itself, and its end costs no pass of the event loop.
+        """
+        return await self._run(function, args, _INLINE_MS)
+
+    async def _run(self, function: Callable[..., T], args: tuple[Any, ...], block_ms: int) -> T:
+        worker = self._idle.pop() if self._idle else _Worker()
+        call = _Call(function, args)
+        if not worker.start(call, block_ms):
+            await worker.wait()
+        # Skipped if the event loop crashed, because the call may still be running.
+        self._idle.append(worker)
         try:
             result: T = call.outcome()
             return result
         finally:
             del call  # Break the cycle between this frame, the call and its error's traceback.
-
-    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run `function(*args)` at once, blocking the event loop."""
-        return function(*args)
 
 
 class _Call:
@@ -96,6 +110,8 @@ class _Worker:
         self._calls = queue.SimpleQueue[_Call | None]()
         #: Readable when a call has finished. Closed by the thread, which may outlive this object.
         self._ended_fd = os.eventfd(0)
+        self._ended = select.poll()
+        self._ended.register(self._ended_fd, select.POLLIN)
         # The thread must not reference this object, or neither would ever end.
         threading.Thread(
             target=_serve, args=(self._calls, self._ended_fd), name="chronosdb worker", daemon=True
@@ -104,9 +120,13 @@ class _Worker:
     def __del__(self) -> None:
         self._calls.put(None)
 
-    async def run(self, call: _Call) -> None:
-        """Run a call in this worker's thread, which must be idle."""
+    def start(self, call: _Call, block_ms: int) -> bool:
+        """Start a call in this idle worker, and return whether it has ended within `block_ms`."""
         self._calls.put(call)
+        return bool(block_ms and self._ended.poll(block_ms) and os.eventfd_read(self._ended_fd))
+
+    async def wait(self) -> None:
+        """Wait for the end of the call."""
         try:
             await trio.lowlevel.wait_readable(self._ended_fd)
         except trio.Cancelled:  # Disk I/O cannot be cancelled; trio re-raises at the next await.

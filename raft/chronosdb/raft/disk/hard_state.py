@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Self
 
 import msgpack
 
 from chronosdb.raft.disk.sealed import seal, unseal
-from chronosdb.raft.disk.storage import Storage
+from chronosdb.raft.disk.storage import Storage, Write
 from chronosdb.raft.errors import StorageCorruptError
 
 MAGIC = b"CHRONBAL"
@@ -15,7 +16,7 @@ VERSION = 1
 
 
 class HardState:
-    """The current term and vote, cached in memory and synced on every change."""
+    """The current term and vote, cached in memory."""
 
     def __init__(self, storage: Storage, path: str, term: int, voted_for: str | None) -> None:
         self._storage = storage
@@ -24,6 +25,9 @@ class HardState:
         self.term = term
         #: The candidate that this node voted for in `term`, if any.
         self.voted_for = voted_for
+        #: Whether changes wait for `take_write`.
+        self.is_deferred = False
+        self.is_dirty = False
 
     @classmethod
     def create(cls, storage: Storage, path: str) -> Self:
@@ -47,10 +51,18 @@ class HardState:
                 raise StorageCorruptError(f"{path}: the Raft term and vote are corrupt")
 
     def record(self, term: int, voted_for: str | None) -> None:
-        """Store the term and vote durably. A vote cannot change within its term."""
+        """Store the term and vote, durably unless deferred. A vote cannot change within its term."""
         assert term >= self.term, (term, self.term)
         assert term > self.term or self.voted_for in {None, voted_for}, (self.voted_for, voted_for)
-        self._storage.write_file_atomic(
-            self._path, seal(MAGIC, VERSION, msgpack.packb([term, voted_for]))
-        )
-        self.term, self.voted_for = term, voted_for
+        if not self.is_deferred:
+            self._write(term, voted_for)
+        self.term, self.voted_for, self.is_dirty = term, voted_for, self.is_deferred
+
+    def take_write(self) -> Write:
+        """Return the work that makes the current term and vote durable."""
+        self.is_dirty = False
+        return partial(self._write, self.term, self.voted_for)
+
+    def _write(self, term: int, voted_for: str | None) -> None:
+        image = seal(MAGIC, VERSION, msgpack.packb([term, voted_for]))
+        self._storage.write_file_atomic(self._path, image)

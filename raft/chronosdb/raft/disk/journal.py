@@ -10,10 +10,11 @@ later, and a crash in between must not lose them.
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Self
 
 from chronosdb.raft.disk.record import Entry, encode_group, journal_image, scan
-from chronosdb.raft.disk.storage import File, Storage
+from chronosdb.raft.disk.storage import File, Storage, Write
 from chronosdb.raft.errors import MetadataFailedError, StorageCorruptError
 
 
@@ -34,11 +35,13 @@ class Journal:
         self._pending: list[Entry] = []
         #: The next `sync` replaces the file; `_pending` is then irrelevant.
         self._replace_file = False
-        #: The file size. Invariant: the file is durable up to here.
+        #: The file size. Invariant: the file is durable up to here before the next write begins.
         self._end = end
         #: Everything up to this index is known to be committed, from a snapshot.
         self.committed_floor = 1
         self._failed: BaseException | None = None
+        #: Whether `sync` leaves the changes to `take_write`.
+        self.is_deferred = False
 
     @classmethod
     def create(cls, storage: Storage, path: str) -> Self:
@@ -159,34 +162,41 @@ class Journal:
         self.committed_floor = newest.idx
         self.sync()
 
+    @property
+    def is_dirty(self) -> bool:
+        """Whether there are changes that no write has taken yet."""
+        return self._replace_file or bool(self._pending)
+
     def sync(self) -> None:
-        """Make all changes durable. A storage error is fatal and never retried."""
+        """Make all changes durable, unless deferred. A storage error is fatal and never retried."""
         self._raise_if_failed()
+        if self.is_deferred or not self.is_dirty:
+            return
         try:
-            if self._replace_file:
-                self._rewrite_file()
-            elif self._pending:
-                self._append_pending()
+            self.take_write()()
         except BaseException as error:
             self._failed = error
             raise
 
-    def _append_pending(self) -> None:
-        records, end = encode_group(self._pending, self._end)
-        self._file.pwrite(records, self._end)
-        self._file.fdatasync()
-        self._end = end
-        self._pending = []
-
-    def _rewrite_file(self) -> None:
+    def take_write(self) -> Write:
+        """Return the work that makes all changes durable. It must succeed before the next is run."""
+        pending, start, self._pending = self._pending, self._end, []
+        if not self._replace_file:
+            records, self._end = encode_group(pending, start)
+            return partial(self._append, records, start)
         # Include the truncated entries, which may still be restored.
         image = journal_image(self.entries + self._truncated)
+        self._end, self._replace_file = len(image), False
+        return partial(self._rewrite_file, image)
+
+    def _append(self, records: list[bytes], start: int) -> None:
+        self._file.pwrite(records, start)
+        self._file.fdatasync()
+
+    def _rewrite_file(self, image: bytes) -> None:
         self._storage.write_file_atomic(self._path, image)
         self._file.close()
         self._file = self._storage.open(self._path, create=False)
-        self._end = len(image)
-        self._pending = []
-        self._replace_file = False
 
     def close(self) -> None:
         """Close the file, discarding unsynced changes."""

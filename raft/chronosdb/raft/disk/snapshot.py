@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
@@ -11,7 +12,7 @@ import msgpack
 
 from chronosdb.raft.disk.record import Entry
 from chronosdb.raft.disk.sealed import seal, unseal
-from chronosdb.raft.disk.storage import Storage
+from chronosdb.raft.disk.storage import Storage, Write
 from chronosdb.raft.errors import StorageCorruptError
 from chronosdb.raft.limits import SNAPSHOT_BYTES_MAX
 
@@ -81,10 +82,19 @@ class SnapshotFile:
     def __init__(self, storage: Storage, path: str) -> None:
         self._storage = storage
         self.path = path
+        #: Whether changes wait for `take_write`, and reads use `_image`. Set by `defer`.
+        self._is_deferred = False
+        self._image: bytes | None = None
+        self.is_dirty = False
+
+    def defer(self) -> None:
+        """Keep the snapshot in memory from now on, so that only `take_write` needs the disk."""
+        self._image = self.image() if self.exists() else None
+        self._is_deferred = True
 
     def exists(self) -> bool:
         """Return whether a snapshot has been saved."""
-        return self._storage.exists(self.path)
+        return self._image is not None if self._is_deferred else self._storage.exists(self.path)
 
     def load(self) -> Snapshot:
         """Load the snapshot; raise StorageCorruptError if it is corrupt."""
@@ -92,12 +102,20 @@ class SnapshotFile:
 
     def image(self) -> bytes:
         """Return the encoded snapshot, for sending to a follower."""
-        return self._storage.read_file(self.path)
+        return self._image or self._storage.read_file(self.path)
 
     def save(self, snapshot: Snapshot) -> None:
         """Replace the stored snapshot."""
-        self._storage.write_file_atomic(self.path, encode_snapshot(snapshot))
+        self.install(encode_snapshot(snapshot))
 
     def install(self, image: bytes) -> None:
         """Replace the stored snapshot with an image that was encoded here, or verified."""
-        self._storage.write_file_atomic(self.path, image)
+        if self._is_deferred:
+            self._image, self.is_dirty = image, True
+        else:
+            self._storage.write_file_atomic(self.path, image)
+
+    def take_write(self) -> Write:
+        """Return the work that makes the last installed snapshot durable."""
+        self.is_dirty = False
+        return partial(self._storage.write_file_atomic, self.path, self.image())

@@ -5,8 +5,11 @@ Any call may raise OSError, which stops the Raft replica until the node restarts
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Protocol
+from collections.abc import Callable, Sequence
+from typing import Protocol, TypeAlias
+
+#: Blocking work that makes changes durable. It may run in any thread.
+Write: TypeAlias = Callable[[], None]
 
 
 class File(Protocol):

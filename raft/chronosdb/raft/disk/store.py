@@ -17,7 +17,7 @@ from typing import Self
 from chronosdb.raft.disk.hard_state import HardState
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.snapshot import Snapshot, SnapshotFile
-from chronosdb.raft.disk.storage import Storage
+from chronosdb.raft.disk.storage import Storage, Write
 from chronosdb.raft.errors import StorageCorruptError
 
 
@@ -55,6 +55,25 @@ class Store:
             journal.close()
             raise
         return cls(hard_state, journal, snapshots, recovered)
+
+    def defer(self) -> None:
+        """Keep all further changes in memory until `take_writes`."""
+        self.hard_state.is_deferred = self.journal.is_deferred = True
+        self.snapshots.defer()
+
+    @property
+    def is_dirty(self) -> bool:
+        """Whether `take_writes` has anything to return."""
+        return self.journal.is_dirty or self.hard_state.is_dirty or self.snapshots.is_dirty
+
+    def take_writes(self) -> list[Write]:
+        """Return the work that makes all changes durable, to be run in order.
+
+        The journal is last: it must neither have a term that the ballot lacks, nor begin after
+        the snapshot.
+        """
+        files = self.hard_state, self.snapshots, self.journal
+        return [file.take_write() for file in files if file.is_dirty]
 
 
 def _recover(journal: Journal, snapshots: SnapshotFile) -> Snapshot | None:

@@ -86,6 +86,8 @@ class NodeEndpoints(Endpoints):
         self.ready = False
         #: Whether the node may currently lead partitions.
         self.has_lease: Callable[[], bool] = lambda: True
+        #: Names what is wrong with the node's disk; empty if nothing is.
+        self.disk_fault: Callable[[], str] = str
         #: Whether every replica on this node is in sync with its leader.
         self.in_sync: Callable[[], bool] = lambda: True
         #: None while the node is starting.
@@ -100,7 +102,8 @@ class NodeEndpoints(Endpoints):
             case "/in-sync" if self.ready and not self.in_sync():
                 return 503, TEXT, b"CATCHING UP"
             case "/ready" | "/in-sync" if self.ready:
-                return (200, TEXT, b"READY") if self.has_lease() else (503, TEXT, b"NO LEASE")
+                fault = self.disk_fault() or ("" if self.has_lease() else "NO LEASE")
+                return (503, TEXT, fault.encode()) if fault else (200, TEXT, b"READY")
             case "/metrics" if self.metrics is not None and self.service is not None:
                 return await _scrape(self.metrics, self.service, credentials)
             case "/ready" | "/in-sync" | "/metrics":

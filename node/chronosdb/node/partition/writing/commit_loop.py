@@ -72,9 +72,8 @@ class CommitLoop:
     def use(self, journal: Journal, is_allowed: Callable[[], bool], *, may_block: bool) -> None:
         """Commit through `journal` whenever `is_allowed` returns True.
 
-        With `may_block`, the event loop itself syncs the journal while the disk is fast. That saves
-        two thread switches, but no measurement predicts a disk's first stall, so a node that has to
-        keep renewing its lease must not allow it.
+        With `may_block`, the event loop waits briefly for each fsync while the disk is fast. That
+        suits a node that has no followers to serve meanwhile.
         """
         self._journal, self._is_allowed, self._may_block = journal, is_allowed, may_block
 

@@ -96,7 +96,7 @@ class CommitOptions:
 class _Group(Struct, frozen=True):
     """The requests and records of one group commit, ready to append to the log."""
 
-    proposals: Sequence[Proposal]
+    proposals: list[Proposal]
     drafts: Sequence[Draft]
     #: Each with its offsets by id.
     published: Sequence[Published]
@@ -214,17 +214,16 @@ class Committer:
         self._is_busy = True
         #: The group under way and its records, from when they are in the log.
         self._written: tuple[_Group, Sequence[Record]] | None = None
-        #: Its unanswered proposals, from when the records are durable here.
+        self._in_hand: list[Proposal] = []  # Those whose I/O this partition's task waits for.
+        #: The group's unanswered proposals, from when the records are durable here.
         self._waiting: Sequence[Proposal] | None = None
         #: `periodic` only: when the unsynced groups must be synced, on the monotonic clock.
         self._sync_due_ms: int | None = None
         self._window_checked_ms = self._window_check_ms = 0
         #: A requested deletion of segments: the new start LSN and the caller's future.
         self._drop: tuple[int, Future[ChronosError | None]] | None = None
-        #: Positions below this are committed and may be delivered (I6, I11).
-        self.end_position = log.next_position
-        #: Offsets below this are committed.
-        self.end_offset = log.next_offset
+        #: Positions and offsets below these are committed and may be delivered (I6, I11).
+        self.end_position, self.end_offset = log.next_position, log.next_offset
         #: Called after every commit.
         self.listeners: list[Callable[[], None]] = []
 
@@ -320,6 +319,17 @@ class Committer:
         self._refusal = error
         self._schedule()
         self.replicated()
+        self._loop.senders.soon(self._refuse_unstored)
+
+    def _refuse_unstored(self) -> None:
+        """Refuse the proposals that wait for this node's disk, which may hang."""
+        assert self._refusal is not None
+        if self._written is not None and self._waiting is None:
+            self._in_hand = self._written[0].proposals
+        unanswered = [*self._in_hand, *self._take_unanswered()]
+        self._in_hand.clear()
+        for proposal in unanswered:
+            proposal.refused(_copy_error(self._refusal))
 
     def replicated(self) -> None:
         """Respond to the proposals that followers have now stored."""
@@ -434,8 +444,7 @@ class Committer:
                 admitted.append(proposal)
         return admitted
 
-    def _refuse_all(self, error: ChronosError) -> None:
-        """Fail all queued requests, both writes and segment deletions, with `error`."""
+    def _take_unanswered(self) -> list[Proposal]:
         unanswered = [
             *(one for _, one in self._deferred),
             *(self._again or ()),
@@ -443,7 +452,11 @@ class Committer:
         ]
         self._deferred.clear()
         self._again = None
-        for proposal in unanswered:
+        return unanswered
+
+    def _refuse_all(self, error: ChronosError) -> None:
+        """Fail all queued requests, both writes and segment deletions, with `error`."""
+        for proposal in self._take_unanswered():
             proposal.refused(_copy_error(error))
         if self._drop is not None:
             _, future = self._drop
@@ -484,6 +497,7 @@ class Committer:
         exclusive = bool(proposals) and proposals[0].exclusive
         sync = exclusive or decisions.staging.has_effects or self._must_sync(bool(group.drafts))
         if group.drafts or sync:
+            self._in_hand = group.proposals
             self._in_task(partial(self._write_directly, group, sync))
         else:
             self._answer(group.proposals)
@@ -502,9 +516,11 @@ class Committer:
                     if sync:
                         await run(sync_log)
         except DiskFull as error:
+            self._in_hand = []
             await self._save_space(group, error)
             self._end_group()
             return
+        self._in_hand = []
         self._disk.count()
         self._sync_due_ms = None if sync else (self._sync_due_ms or self._next_sync_ms())
         self._loop.senders.run_after(self._stored)
@@ -599,13 +615,15 @@ class Committer:
             self._queue.put_back(waiting[stop:])
             del waiting[stop:]
             self._is_urgent = True
+        self._in_hand = waiting
         for proposal, needed in reads:
             try:
                 await needed.read()
             except (CorruptRecord, OutOfFiles, OutOfRange) as error:
-                proposal.refused(errors.from_log_error(error))
-                waiting.remove(proposal)
-        self._again = waiting
+                if proposal in waiting:
+                    proposal.refused(errors.from_log_error(error))
+                    waiting.remove(proposal)
+        self._again, self._in_hand = waiting, []
         self._end_group()
 
     def _group_of(self, decisions: _Decisions) -> _Group:

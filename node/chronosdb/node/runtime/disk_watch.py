@@ -1,0 +1,135 @@
+"""Times a node's writes, including those that have not returned.
+
+A histogram of finished fsyncs shows nothing while a disk hangs, so each call is noted as it begins.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import count
+from math import inf
+from typing import Final, TypeVar, TypeVarTuple, final
+
+from chronosdb.wal import Disk
+from chronosdb.wal.disk import File
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
+#: A disk is stalled while a write has not returned for this long.
+STALL_S: Final = 5.0
+#: Finished fsyncs describe the disk for this long.
+_FRESH_S: Final = 1.0
+_SAMPLES: Final = 3
+
+
+@final
+class DiskWatch:
+    """The writes under way on a node's disk, and its last few fsyncs. Safe in any thread."""
+
+    def __init__(self) -> None:
+        #: The monotonic clock. The node sets it once its event loop runs.
+        self.now_s: Callable[[], float] = float
+        self._numbers = count()
+        #: When each call under way began.
+        self._began_s: dict[int, float] = {}
+        #: When each of the last fsyncs began and ended.
+        self._syncs = deque([(-inf, -inf)], _SAMPLES)
+
+    def write(self, call: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Make a call that changes the disk."""
+        self._began_s[number := next(self._numbers)] = self.now_s()
+        try:
+            return call(*args)
+        finally:
+            del self._began_s[number]
+
+    def sync(self, call: Callable[[*Ts], None], *args: *Ts) -> None:
+        """Make a call that waits for the device, and so shows its speed."""
+        self._began_s[number := next(self._numbers)] = began_s = self.now_s()
+        try:
+            call(*args)
+            self._syncs.append((began_s, self.now_s()))
+        finally:
+            del self._began_s[number]
+
+    def waiting_s(self) -> float:
+        """Return the age of the oldest write that has not returned, or 0."""
+        began_s = self._began_s.copy()
+        return self.now_s() - min(began_s.values()) if began_s else 0.0
+
+    def is_stalled(self) -> bool:
+        """Return whether a write has not returned for `STALL_S`."""
+        return self.waiting_s() >= STALL_S
+
+    def delay_s(self) -> float | None:
+        """Estimate how long a commit waits for the disk now. Return None if the disk is idle."""
+        waiting_s, now_s, syncs = self.waiting_s(), self.now_s(), self._syncs.copy()
+        last_began_s, last_ended_s = syncs[-1]
+        if now_s - last_ended_s > _FRESH_S:
+            return waiting_s or None
+        # A large write may take long on a disk that serves later ones promptly.
+        if waiting_s < STALL_S and last_began_s > now_s - waiting_s:
+            waiting_s = 0.0
+        took_s = sorted(ended - began for began, ended in syncs if began > -inf)
+        return max(waiting_s, took_s[(len(took_s) - 1) // 2])
+
+
+@final
+class WatchedDisk:
+    """A `Disk` whose changes pass through a `DiskWatch`."""
+
+    def __init__(self, disk: Disk, watch: DiskWatch) -> None:
+        self._disk = disk
+        self._watch = watch
+        self.exists, self.size, self.listdir = disk.exists, disk.size, disk.listdir
+        self.read_file, self.read_uncached = disk.read_file, disk.read_uncached
+        self.file_identity, self.lock = disk.file_identity, disk.lock
+
+    def free_bytes(self, path: str) -> int:
+        return self._disk.free_bytes(path)
+
+    def open(self, path: str, create: bool, *, writable: bool = True) -> File:
+        if not writable:
+            return self._disk.open(path, create, writable=False)
+        return _WatchedFile(self._watch.write(self._disk.open, path, create), self._watch)
+
+    def mkdir(self, path: str) -> None:
+        self._watch.write(self._disk.mkdir, path)
+
+    def rename(self, source: str, target: str) -> None:
+        self._watch.write(self._disk.rename, source, target)
+
+    def unlink(self, path: str) -> None:
+        self._watch.write(self._disk.unlink, path)
+
+    def rmdir(self, path: str) -> None:
+        self._watch.write(self._disk.rmdir, path)
+
+    def fsync_dir(self, path: str) -> None:
+        self._watch.sync(self._disk.fsync_dir, path)
+
+    def write_file_atomic(self, path: str, data: bytes) -> None:
+        self._watch.write(self._disk.write_file_atomic, path, data)
+
+
+@final
+class _WatchedFile:
+    def __init__(self, file: File, watch: DiskWatch) -> None:
+        self._file = file
+        self._watch = watch
+        self.is_scarce = file.is_scarce
+        self.pread, self.size, self.close = file.pread, file.size, file.close
+
+    def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
+        self._watch.write(self._file.pwrite, buffers, pos)
+
+    def allocate(self, pos: int, n: int) -> bool:
+        return self._watch.write(self._file.allocate, pos, n)
+
+    def fdatasync(self) -> None:
+        self._watch.sync(self._file.fdatasync)
+
+    def truncate(self, size: int) -> None:
+        self._watch.write(self._file.truncate, size)
