@@ -45,6 +45,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--controls", is_flag=True, help="Pause and limit groups in all seeds, not every 13th."
 )
+@click.option(
+    "--sick-disks", is_flag=True, help="Hang and slow disks in all seeds, not every fifth."
+)
 def main(
     *,
     seed: int | None,
@@ -58,6 +61,7 @@ def main(
     transactions: bool,
     withdrawals: bool,
     controls: bool,
+    sick_disks: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
@@ -69,6 +73,7 @@ def main(
         transactions=transactions,
         withdrawals=withdrawals,
         controls=controls,
+        sick_disks=sick_disks,
     )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
@@ -83,6 +88,7 @@ def main(
     total = campaign(range(int(first), int(last) + 1), jobs, float(share) / 100, run_one, console)
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
     options += " --withdrawals" * withdrawals + " --controls" * controls
+    options += " --sick-disks" * sick_disks
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

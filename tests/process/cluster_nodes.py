@@ -11,6 +11,7 @@ from typing import Final
 import trio
 
 from chronosdb.client import connect
+from tests.process.faults_machine import SyncDelay
 from tests.process.harness import NodeProcess, chronos, free_port
 from tests.process.proxy_process import CableProcess
 from tests.support.pki import Pki
@@ -70,6 +71,8 @@ class Cluster:
         self.pki = pki
         #: The command prefix of new nodes; see `NodeProcess`.
         self.wrapper: tuple[str, ...] = ()
+        #: If set, controls the fsyncs of new nodes.
+        self.sync_delay: SyncDelay | None = None
         self.nodes: dict[str, ClusterNode] = {}
         self._directory = directory
         self._options = tuple(options)
@@ -87,6 +90,12 @@ class Cluster:
     def credentials(self) -> dict[str, str]:
         """The `tls` and `token` arguments of `connect`."""
         return {"tls": self.pki.ca, "token": self.pki.token} if self.pki else {}
+
+    def delay_syncs(self, delay: SyncDelay) -> None:
+        """Put the fsyncs of all nodes under the control of `delay`. Call before they start."""
+        self.sync_delay = delay
+        for name, node in self.nodes.items():
+            node.process.wrapper += delay.wrapper(name)
 
     def logs(self) -> list[Path]:
         """Return the log file of every node, including replaced ones."""
@@ -173,6 +182,8 @@ class Cluster:
     async def _add(self, name: str) -> ClusterNode:
         node = ClusterNode(self._directory, name, forwarded=self.cables is not None)
         node.process.wrapper = self.wrapper
+        if self.sync_delay is not None:
+            node.process.wrapper += self.sync_delay.wrapper(name)
         self.nodes[name] = node
         if self.cables is not None:
             await self.cables.forward(name, node.advertised_port, node.peer_port)

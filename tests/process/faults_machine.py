@@ -194,6 +194,35 @@ class FakeClock:
         self.offset_ms = offset_ms
 
 
+class SyncDelay:
+    """Delays the fsyncs of processes, through a preloaded library that reads the delay from a file."""
+
+    def __init__(self, directory: Path) -> None:
+        self._directory = directory
+        self._library = directory / "sync_delay.so"
+        directory.mkdir(parents=True)
+        source = Path(__file__).with_name("sync_delay.c")
+        run("cc", "-shared", "-fPIC", "-o", str(self._library), str(source))
+
+    @staticmethod
+    def missing() -> str | None:
+        """Return why this host cannot build the library, or None if it can."""
+        return None if shutil.which("cc") else "cc not installed"
+
+    def wrapper(self, name: str) -> tuple[str, ...]:
+        """Return the command prefix that runs a program with the delay called `name`."""
+        # Keeps a library that an outer prefix has preloaded.
+        script = 'LD_PRELOAD="$0 $LD_PRELOAD" exec "$@"'
+        variable = f"SYNC_DELAY_FILE={self._directory / name}"
+        return ("env", variable, "sh", "-c", script, str(self._library))
+
+    def set(self, name: str, seconds: float) -> None:
+        """Set the duration of each fsync, also of those under way."""
+        other = self._directory / f"{name}.new"
+        other.write_text(str(round(1000 * seconds)))
+        other.rename(self._directory / name)
+
+
 def _library() -> Path | None:
     places = (Path(place) / "faketime" / "libfaketimeMT.so.1" for place in _FAKETIME)
     return next((place for place in places if place.exists()), None)

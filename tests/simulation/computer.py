@@ -7,6 +7,7 @@ process and a network interface. All of its I/O is added to the trace.
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from math import inf
 from typing import Any, Final, final
 
 import trio
@@ -22,8 +23,9 @@ from tests.simulation.trace import Trace
 from tests.simulation.wall_clock import DriftingWall
 from tests.support.stopped_tasks import Process
 
+_SYNCS: Final = frozenset({"fdatasync", "fsync_dir"})
 #: Disk calls that always take time, because commits wait for them.
-_SLOW_CALLS: Final = frozenset({"pwrite", "fdatasync", "fsync_dir"})
+_SLOW_CALLS: Final = _SYNCS | {"pwrite"}
 #: The fraction of other disk calls that take time.
 _SLOW_READS: Final = 0.02
 
@@ -59,6 +61,8 @@ class Computer(Machine):
         self.clock = DriftingWall(around.clock, around.trace, name, start_ms)
         #: A multiplier for disk latency.
         self.disk_factor = 1.0
+        #: Until this time, each fsync takes `sync_s`. With infinity, every disk call hangs.
+        self.sick_until_s = self.sync_s = 0.0
         #: The number of times the node was started.
         self.lives = 0
         self._around = around
@@ -115,13 +119,18 @@ class Computer(Machine):
         await super().end_process()
 
     def _new_workers(self) -> SteppedThreads:
-        return SteppedThreads(self._disk_delay_s if self._around.disk_s else None)
+        return SteppedThreads(self._disk_delay_s, self._is_instant)
+
+    def _is_instant(self) -> bool:
+        return not (self._around.disk_s or self.sync_s)
 
     def _disk_called(self, call: str, details: tuple[object, ...]) -> None:
         self._around.trace.note(call, *details)
         self._workers.on_disk_call(call)
 
     def _disk_delay_s(self, call: str) -> float:
+        if self.sync_s and (call in _SYNCS or self.sync_s == inf):
+            return max(0.0, min(self.sync_s, self.sick_until_s - self._around.clock.current_time()))
         rng = self._around.disk_rng.random()
         if call not in _SLOW_CALLS and rng > _SLOW_READS:
             return 0.0

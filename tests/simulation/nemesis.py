@@ -14,6 +14,7 @@ from tests.simulation.clients import Actor
 from tests.simulation.computer import Computer
 from tests.simulation.cuts import cut_between
 from tests.simulation.network import Link
+from tests.simulation.sick_disk import SickDisk
 from tests.simulation.supervisor import DISK_CAPACITY, Supervisor
 from tests.simulation.world import World
 
@@ -58,6 +59,7 @@ class Nemesis:
             "journal damaged": bad_disk.damage_journal,
             "log corrupted": bad_disk.corrupt,
             "disk slow": self._disk_slow,
+            "disk sick": SickDisk(self._world, self.supervisors).strike,
             "connection broken": self._break_connection,
             "link blocked": self._block_link,
             "link slow": self._slow_link,

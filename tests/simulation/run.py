@@ -28,7 +28,7 @@ from tests.simulation.operator import Operator
 from tests.simulation.pipeline import Feeder, Stage
 from tests.simulation.schedule_client import ScheduleClient
 from tests.simulation.steerer import Steerer
-from tests.simulation.swarm import Swarm, steered, swarm
+from tests.simulation.swarm import SICK_DISK, Swarm, steered, swarm
 from tests.simulation.trace import EndlessRun, Trace
 from tests.simulation.traces import Tracer
 from tests.simulation.world import TOPIC, World
@@ -70,6 +70,7 @@ def run(
     transactions: bool = False,
     withdrawals: bool = False,
     controls: bool = False,
+    sick_disks: bool = False,
 ) -> Result:
     """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
@@ -85,6 +86,8 @@ def run(
             config = replace(config, transactions=config.transactions or transactions)
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
             config = steered(config, seed) if controls else config
+            if sick_disks:
+                config = replace(config, faults={**config.faults, SICK_DISK: trouble_s / 10})
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
         verdict = check(read_history(history.splitlines(keepends=True)))

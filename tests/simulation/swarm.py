@@ -48,6 +48,8 @@ BAD_DISK_FAULTS: Final[Mapping[str, float]] = {
 }
 #: Replaces BAD_DISK_FAULTS in some runs, because files with bad sectors cannot be copied.
 MEDIA_FAULTS: Final[Mapping[str, float]] = {"log corrupted": 4}
+#: This fault lasts up to 13 s even in short runs, so only every fifth seed has it.
+SICK_DISK: Final = "disk sick"
 #: Runs shorter than the first limit are compressed, and further below the second. See `_brief`.
 BRIEF_S: Final = 30.0
 VERY_BRIEF_S: Final = 20.0
@@ -211,7 +213,8 @@ def _long(seed: int, nodes: int) -> Swarm:
         expiring=more.choice((0, 0, 0.1, 0.5)),
         hasty=hasty,
         faults=_faults(r, nodes, may_lose=settings["fsync"] == "periodic")
-        | _bad_disk_faults(seed, topic),
+        | _bad_disk_faults(seed, topic)
+        | ({SICK_DISK: 12} if seed % 5 == 3 else {}),
         fault_max_s=inf,
         step_max_ms=inf,
         disk_s=r.choice((0, 0.0002, 0.005, 0.08)),

@@ -13,8 +13,9 @@ from typing import Final
 
 import trio
 
+from chronosdb.client import connect
 from chronosdb.wal import DataDir
-from tests.process.faults_machine import Ext4, FakeClock, Namespace, missing_tracer
+from tests.process.faults_machine import Ext4, FakeClock, Namespace, SyncDelay, missing_tracer
 from tests.process.load.members import unreliable
 from tests.process.load.stage import Stage
 from tests.process.load.world import ORDERED, SHARED, TOPIC
@@ -25,6 +26,10 @@ _TRACED_S_MAX: Final = 30.0
 _STOPPED_S_MAX: Final = 30.0
 #: Time allowed for a new node to copy its replicas.
 _IN_SYNC_S_MAX: Final = 600.0
+#: Time allowed for a node with a sick disk to step aside (I22).
+_ASIDE_S: Final = 10.0
+#: The faults that need a `SyncDelay`.
+SICK_DISK: Final = frozenset({"hang", "crawl", "crawl-all"})
 
 
 async def _kill(stage: Stage) -> None:
@@ -103,6 +108,73 @@ async def _slow_disk(stage: Stage) -> None:
     tracer = await _trace(stage.process(stage.victim()).pid, f"fdatasync:delay_enter={delay_us}")
     await trio.sleep(stage.rng.uniform(0.5, 4))
     await _detach(tracer)
+
+
+async def _hang_disk(stage: Stage) -> None:
+    """Hang a leader's fsyncs for 12 s; in a cluster it must step aside (cc)."""
+    await _sicken_leader(stage, 3600)
+
+
+async def _crawl_disk(stage: Stage) -> None:
+    """Make a leader's fsyncs take 3 s; in a cluster it must step aside (cc)."""
+    await _sicken_leader(stage, 3)
+
+
+async def _sicken_leader(stage: Stage, sync_s: float) -> None:
+    cluster, delay = stage.cluster, stage.cluster.sync_delay
+    assert delay is not None
+    name = stage.rng.choice(await cluster.leaders(TOPIC))
+    delay.set(name, sync_s)
+    began_s = trio.current_time()
+    await trio.sleep(_ASIDE_S)
+    if len(cluster.nodes) > 1:
+        if not any(began_s < at_s < began_s + _ASIDE_S - took for at_s, took in stage.pulse.beats):
+            stage.problems.append(f"no publish was acked within {_ASIDE_S:g} s of {name}'s fault")
+        if name in (await _leaders(stage))[0]:
+            stage.problems.append(f"{name} still leads {_ASIDE_S:g} s after its disk's fault")
+    await trio.sleep(2)
+    delay.set(name, 0)
+
+
+async def _crawl_all_disks(stage: Stage) -> None:
+    """Make all fsyncs take 20 ms, for five times --every; no leader may change (cc)."""
+    delay = stage.cluster.sync_delay
+    assert delay is not None
+    before = await _leaders(stage)
+    for seconds, pause_s in ((0.02, 5 * stage.every_s), (0, 0)):
+        for name in stage.cluster.nodes:
+            delay.set(name, seconds)
+        await trio.sleep(pause_s)
+    if (after := await _leaders(stage)) != before:
+        stage.problems.append(f"leaders and epochs changed on equal disks: {before} to {after}")
+
+
+async def _leaders(stage: Stage) -> tuple[list[str], list[int]]:
+    """Return the leaders of the metadata and of the partitions, and the partitions' epochs."""
+    async with connect(stage.cluster.servers, **stage.cluster.credentials) as db:
+        status, partitions = await db.cluster.status(), await db.cluster.topic(TOPIC)
+    return [status.leader, *(one.leader for one in partitions)], [one.epoch for one in partitions]
+
+
+async def _all_well(stage: Stage) -> None:
+    """Wait until all replicas are in sync, and no earlier fault keeps a disk counted as slow."""
+    await _in_sync(stage)
+    with trio.fail_after(_IN_SYNC_S_MAX):
+        async with connect(stage.cluster.servers, **stage.cluster.credentials) as db:
+            while True:
+                status = await db.cluster.status()
+                if status.leader and all(one.kind != "disk_slow" for one in status.problems or ()):
+                    return
+                await trio.sleep(0.3)
+
+
+async def _at_rest(stage: Stage) -> None:
+    """Wait until the preferred replicas lead, so that no transfer is due."""
+    await _all_well(stage)
+    with trio.fail_after(2 * _IN_SYNC_S_MAX):
+        async with connect(stage.cluster.servers, **stage.cluster.credentials) as db:
+            while any(one.leader != one.copies[0].node for one in await db.cluster.topic(TOPIC)):  # noqa: ASYNC110
+                await trio.sleep(0.3)
 
 
 async def _fail_sync(stage: Stage) -> None:
@@ -219,6 +291,8 @@ class Fault:
     cluster: bool = True
     #: Returns why this host cannot inject it, or None.
     missing: Callable[[], str | None] = lambda: None
+    #: Waits until a cluster is fit for the fault. The outage is measured from then.
+    prepare: Callable[[Stage], Awaitable[None]] | None = None
 
     def fits(self, nodes: int) -> bool:
         return self.standalone if nodes == 1 else self.cluster
@@ -238,6 +312,11 @@ FAULTS: Final = {
     "pause": Fault(_pause, 2),
     "consumers": Fault(_bad_consumers),
     "slow": Fault(_slow_disk, missing=missing_tracer),
+    "hang": Fault(_hang_disk, 0.5, missing=SyncDelay.missing, prepare=_all_well),
+    "crawl": Fault(_crawl_disk, 0.5, missing=SyncDelay.missing, prepare=_all_well),
+    "crawl-all": Fault(
+        _crawl_all_disks, 0.1, standalone=False, missing=SyncDelay.missing, prepare=_at_rest
+    ),
     "eio": Fault(_fail_sync, missing=missing_tracer),
     "power": Fault(_cut_power, 2, cluster=False, missing=Ext4.missing),
     "clock": Fault(_step_clock, cluster=False, missing=FakeClock.missing),

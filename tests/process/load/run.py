@@ -16,13 +16,13 @@ from chronosdb.client import NotFound
 from chronosdb.node.runtime.gc_tuning import collect_rarely
 from chronosdb.wal import OsDisk
 from tests.process.cluster_nodes import Cluster
+from tests.process.faults_machine import SyncDelay
 from tests.process.harness import NodeDied, now_ms
 from tests.process.load import members, work
 from tests.process.load.display import show_progress
-from tests.process.load.faults import FAULTS
+from tests.process.load.faults import FAULTS, SICK_DISK
 from tests.process.load.gauges import Gauges, folder_bytes
 from tests.process.load.plan import SETTINGS, Plan, Result
-from tests.process.load.probe import Probe
 from tests.process.load.stage import Stage, Standalone
 from tests.process.load.traces import record_traces
 from tests.process.load.world import GROUPS, ORDERED, PARTITIONS, SHARED, STEADY, TOPIC, World
@@ -60,6 +60,8 @@ class Load:
         self._alone = plan.nodes == 1
         self._host = ExitStack()
         self.cluster = self._nodes(directory)
+        if SICK_DISK & {*plan.faults}:
+            self.cluster.delay_syncs(SyncDelay(directory / "sync-delay"))
         if "clock" in plan.faults:
             recorder.wall_ms = lambda: now_ms() + self.cluster.clock.offset_ms
         self.world = World(
@@ -72,7 +74,7 @@ class Load:
             batch_size=max(300, round(plan.rate / 5)),
         )
         self.stage = Stage(self.world, self.cluster, self.world.rng("faults"), plan.every_s)
-        self.pulse = Probe(self.world)
+        self.pulse = self.stage.pulse
         self.gauges = Gauges()
         self.disk_bytes = 0
         self._publishers: list[work.Publisher] = []
@@ -182,7 +184,9 @@ class Load:
 
     async def _strike(self, name: str) -> None:
         """Inject one fault, end it, and wait for a publish to succeed."""
-        world = self.world
+        world, prepare = self.world, FAULTS[name].prepare
+        if prepare is not None and not self._alone:
+            await prepare(self.stage)
         world.recorder.saw("fault", {"what": name, "on": True})
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.pulse.measure, name, trio.current_time())

@@ -13,6 +13,7 @@ import trio
 from tests.process.cluster_nodes import Cluster, ClusterNode
 from tests.process.faults_machine import Ext4, FakeClock, Namespace
 from tests.process.harness import NodeProcess
+from tests.process.load.probe import Probe
 from tests.process.load.world import World
 
 
@@ -63,6 +64,10 @@ class Stage:
     problems: list[str] = field(default_factory=list)
     #: The duration of the latest start.
     start_s: float = 1.0
+    pulse: Probe = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.pulse = Probe(self.world)
 
     def victim(self) -> str:
         """Choose a node."""
