@@ -8,6 +8,7 @@ from tests.node.groups.test_stories import anywhere, consume, on_one_node, state
 from tests.support.http_api import everywhere, ids, publish
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
+from tests.support.kafka import kafka_broker
 
 G = "/topics/t/groups/g"
 
@@ -135,13 +136,14 @@ async def test_a_consumer_drops_what_a_former_leader_had_sent(autojump_clock):
     async with cluster(autojump_clock) as nodes:
         await nodes.topic(partitions=6, ack_timeout_ms=2000)
         async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:
-            sent = await db.publish("t", b"", message_id="b")
+            await queue_up(db, "bcd")
+            sent = await db.publish("t", b"", message_id="e", key="k")
             await trio.sleep(1)
             leader = nodes.any.view.topics["t"].leaders[sent.partition]
             other = next(name for name in nodes.nodes if name != leader)
             await db.cluster.transfer(other, topic="t", partition=sent.partition)
             await trio.sleep(5)
-            assert await drain(events) == "b"
+            assert await drain(events) == "bcde"
 
 
 @anywhere
@@ -159,6 +161,18 @@ async def test_one_keys_flood_is_cleared(autojump_clock, start):
         assert await db.cancel_where("t", end=running.schedule_ts, queued=True) == 0
         await running.ack()
         assert await drain(events) == "abc"
+
+
+async def test_a_kafka_group_keeps_the_event_and_its_offset(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        await queue_up(db)
+        topics = [{"name": "t", "partitions": [{"committed_offset": 1}]}]
+        await raw.request("offset_commit", 8, group_id="k", topics=topics)
+        assert await withdraw(db) == "already_fired"
+        await db.create_group("t", "g")
+        assert await withdraw(db) == "partly_cancelled"
+        assert await states(db, "a") == {"g": "waiting", "k": "acked"}
+        assert await states(db, "b") == {"g": "withdrawn", "k": "waiting"}
 
 
 @everywhere

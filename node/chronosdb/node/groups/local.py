@@ -149,8 +149,9 @@ def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
 
 def _kafka_member(number: int, member: MemberInfo, topic: str) -> GroupMember:
     partitions = sorted(member.assignment.partitions.get(topic, ()))
-    host = member.client_host.removeprefix("/")
-    return GroupMember(number, member.client_id, partitions, 0, 0, member.member_id, host)
+    return GroupMember(
+        number, member.client_id, partitions, 0, 0, member.member_id, member.client_host
+    )
 
 
 def _member(member: Subscription, partitions: Sequence[Partition]) -> GroupMember:

@@ -84,8 +84,9 @@ class Stories:
             if name in leader.state.groups:
                 expires_ms = stored.batch.expires(row) if len(positions) == 1 else None
                 outcome = reader.outcome(name, positions[-1], expires_ms, marks[positions[-1]])
-                if outcome.state == "skipped" and modes.get(name) == KAFKA_MODE:
-                    outcome = replace(outcome, state="acked")  # Its commits move the cursor.
+                if modes.get(name) == KAFKA_MODE:  # It has only its committed offset.
+                    is_done = leader.state.groups[name].cursor.is_settled(firing.position)
+                    outcome = m.GroupOutcome(name, "acked" if is_done else "waiting")
                 lsns = [lsn for at in positions for lsn in failure_lsns(name, marks[at])]
                 told.append((replace(outcome, letter_state=letter_state), lsns[-FAILURES_KEPT:]))
         is_withdrawn = firing.position in leader.state.outcomes.withdrawn

@@ -1,0 +1,80 @@
+"""Stories and withdrawals under retention, a full disk and a rolling upgrade."""
+
+import pytest
+import trio
+
+from chronosdb.client import Conflict
+from chronosdb.node.partition.stored.records import Kind
+from tests.node.groups.test_stories import consume, key_error, outcome
+from tests.node.groups.test_withdrawal import drained, queue_up, withdraw
+from tests.node.metadata.test_feature_level import mixed
+from tests.node.partition.support import NODE, SHORT, all_of, days, first_offset, restart_and_wait
+from tests.node.partition.test_disk_errors import KB, SMALL, fill_up
+from tests.support.in_process import topic_broker
+from tests.support.partition_log import open_log
+
+
+def leader(node):
+    return node.node.mode.partition_manager.open_partitions()[0]
+
+
+async def test_an_acked_event_leaves_no_record_or_row_of_its_own(autojump_clock):
+    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
+        await queue_up(db)
+        assert await drained(db) == "abc"
+        assert leader(node).state.outcomes.marks(0, 3) == []
+    kinds = {record.kind for record in open_log(node.disk).scan()}
+    assert kinds == {Kind.EPOCH, Kind.GROUP, Kind.PUBLISH, Kind.FIRE, Kind.SETTLE}
+
+
+async def test_outcomes_last_as_long_as_their_events(clock):
+    async with topic_broker(clock, topic=SHORT, **NODE) as (node, raw):
+        await days(node, raw, 6)
+        await all_of(raw, "other")
+        async with node.library() as db:
+            async with consume(db, start="latest", credits=1) as events:
+                await queue_up(db)
+                await (await anext(events)).dead_letter(error=key_error())
+                await withdraw(db, "c")
+            await all_of(raw, "other")
+            await node.wait(3_600_000)
+            before = [await db.story("t", name) for name in "ac"]
+        assert first_offset(node) > 0
+        await restart_and_wait(node, raw, "views deleted")
+        async with node.library() as db:
+            assert [await db.story("t", name) for name in "ac"] == before
+            assert [story.of("g").state for story in before] == ["dead", "withdrawn"]
+            for name in ("g", "other"):
+                await db.delete_group("t", name)
+        await days(node, raw, 7)
+        outcomes = leader(node).state.outcomes
+        assert (len(outcomes.withdrawn), list(outcomes._store.scan(b"row:"))) == (0, [])
+
+
+async def test_a_full_disk_takes_nacks_and_withdrawals_but_no_tracebacks(autojump_clock):
+    async with topic_broker(autojump_clock, **SMALL) as (node, raw), node.library() as db:
+        await db.create_group("t", "g")
+        await queue_up(db)
+        node.leave_free(700 * KB)
+        await fill_up(raw)
+        async with consume(db, credits=1) as events:
+            for _ in range(100):
+                await (await anext(events)).nack(0, "x" * 9000, counts=False)
+            assert await withdraw(db, "c") == "cancelled"
+        now = await outcome(db)
+        assert now.state == "retrying"
+        assert all(failure.attempt < 100 for failure in now.failures)
+
+
+async def test_nothing_new_is_written_before_the_upgrade_is_finalized(autojump_clock):
+    async with mixed(autojump_clock, ["n3"], level=1) as nodes:
+        await nodes.topic(partitions=1, max_attempts=1)
+        async with nodes.library() as db, consume(db) as events:
+            await db.cluster.transfer("n1", topic="t")
+            await queue_up(db)
+            await (await anext(events)).nack(error=key_error())
+            with pytest.raises(Conflict, match="feature level 2"):
+                await withdraw(db)
+            await trio.sleep(3)
+            now, letter = await outcome(db), await db.dlq.inspect("t", "a")
+            assert (now.state, now.failures, letter.traceback) == ("dead", [], "")
