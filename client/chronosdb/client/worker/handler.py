@@ -30,6 +30,7 @@ class Handler:
     rate: float | None
     group_rate: float | None
     max_lost_threads: int
+    priority: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import math
+from collections.abc import AsyncIterator
 from typing import Final, Self
 
 import anyio
 
 from chronosdb.client.consuming.delivery import Delivery
-from chronosdb.client.consuming.subscription import Subscription
 
 #: A delay up to this long is made up for, so that coarse timers do not lower the rate.
 _CATCH_UP_S: Final = 0.02
@@ -21,7 +21,9 @@ class Intake:
     fair lock, this lets a running task take the next event without a task switch.
     """
 
-    def __init__(self, events: Subscription, rate: float | None, stopping: anyio.Event) -> None:
+    def __init__(
+        self, events: AsyncIterator[Delivery], rate: float | None, stopping: anyio.Event
+    ) -> None:
         self._events = events
         self._rate = rate
         self._stopping = stopping

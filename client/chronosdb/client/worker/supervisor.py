@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, closing, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -24,6 +24,7 @@ from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.intake import Intake
 from chronosdb.client.worker.signature import is_async
 from chronosdb.client.worker.slot import Slot
+from chronosdb.client.worker.turns import Lane, Seat, Turns
 from chronosdb.wire.errors import ChronosError
 
 #: A lease outlasts the handler's timeout by this long, so that the failure gets its reason.
@@ -56,7 +57,10 @@ class Supervisor:
         grace_s: float,
         max_events: int | None,
         on_call: Callable[[CallReport], None] | None,
+        *,
+        concurrency: int | None,
     ) -> None:
+        self._turns = None if concurrency is None else Turns(concurrency)
         self._events_left = max_events
         self._on_call = on_call
         self._consumers: list[Consumer] = []
@@ -138,7 +142,8 @@ class Supervisor:
         ):
             for handler, subscription in zip(handlers, self._subscriptions, strict=True):
                 subscription.supervised = True
-                events = Intake(subscription, handler.rate, self._stopping)
+                lane = None if self._turns is None else Lane(self._turns, handler, subscription)
+                events = Intake(lane or subscription, handler.rate, self._stopping)
                 new_slot = partial(
                     Slot, handler, self._middleware, self._db, partial(Bridge, portal)
                 )
@@ -149,11 +154,12 @@ class Supervisor:
                 self._timeout_s = max(self._timeout_s, handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
                 for _ in range(handler.concurrency):
-                    tasks.start_soon(self._serve, consumer, events)
+                    tasks.start_soon(self._serve, consumer, events, lane)
 
-    async def _serve(self, consumer: Consumer, events: Intake) -> None:
+    async def _serve(self, consumer: Consumer, events: Intake, lane: Lane | None) -> None:
         try:
-            await consumer.serve(events)
+            with nullcontext(events) if lane is None else closing(Seat(lane, events)) as own:
+                await consumer.serve(own)
         except (ChronosError, WorkerStuck) as error:
             if self._error is None:
                 self._error = error

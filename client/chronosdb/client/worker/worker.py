@@ -64,6 +64,7 @@ class Worker:
         grace: The time that running handlers get to finish when the worker stops.
         lifespan: A function that takes the client and returns an async context manager. The worker
             enters it before joining any group, and exits it after draining.
+        concurrency: The maximum number of simultaneous calls of all handlers together.
     """
 
     def __init__(
@@ -71,7 +72,11 @@ class Worker:
         *,
         grace: Duration = 25.0,
         lifespan: Callable[[Client], AbstractAsyncContextManager[object]] = nullcontext,
+        concurrency: int | None = None,
     ) -> None:
+        if concurrency is not None:
+            check_count("concurrency", concurrency, 1, _MAX_CONCURRENCY)
+        self._concurrency = concurrency
         self._grace_s = _seconds("grace", grace)
         self._lifespan = lifespan
         self._handlers: dict[tuple[str, str], Handler] = {}
@@ -92,6 +97,7 @@ class Worker:
         credits: int | None = None,  # noqa: A002 - public API name
         buffer_bytes: int = BUFFER_BYTES,
         max_lost_threads: int | None = None,
+        priority: int = 0,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function to handle the events of `topic`.
 
@@ -118,6 +124,8 @@ class Worker:
             buffer_bytes: The limit on the size of the events that are buffered from one node.
             max_lost_threads: How many replaced threads may still hang before the worker stops with
                 `WorkerStuck`. The default is the concurrency plus 16.
+            priority: Under the worker's own `concurrency`, a free call goes to the handler with the
+                highest priority that has an event.
 
         Raises:
             InvalidArgument: an argument is invalid, or the topic and group have a handler already.
@@ -133,6 +141,8 @@ class Worker:
             raise InvalidArgument(f"rate must be more than 0 calls per second, not {rate!r}")
         if credits is not None and check_credits(credits) < concurrency:
             raise InvalidArgument(f"credits must be at least the concurrency, {concurrency}")
+        if check_count("priority", priority, -100, 100) and self._concurrency is None:
+            raise InvalidArgument("priority has no effect without Worker(concurrency=...)")
         check_buffer_bytes(buffer_bytes)
         lost = concurrency + _SPARE_THREADS if max_lost_threads is None else max_lost_threads
         check_count("max_lost_threads", lost, 0, 2 * _MAX_CONCURRENCY)
@@ -166,6 +176,7 @@ class Worker:
                 rate=rate,
                 group_rate=group_rate,
                 max_lost_threads=lost,
+                priority=priority,
             )
             return function
 
@@ -268,7 +279,9 @@ class Worker:
                 "the worker has no handlers: import the modules that use @worker.handler first"
             )
         middleware = _shared_middleware + self._middleware
-        supervisor = Supervisor(db, middleware, self._grace_s, max_events, on_call)
+        supervisor = Supervisor(
+            db, middleware, self._grace_s, max_events, on_call, concurrency=self._concurrency
+        )
         self._supervisors.append(supervisor)
         try:
             yield supervisor
