@@ -15,6 +15,7 @@ from typing import Any, Final, TypeAlias
 
 Rows: TypeAlias = Sequence[Sequence[Any]]
 
+DIALECTS: Final = ("postgresql", "sqlite")
 #: The placeholder of parameter number {0}, by DB-API `paramstyle`.
 _PLACEHOLDERS: Final = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric_dollar": "${0}"}
 
@@ -23,7 +24,6 @@ _PLACEHOLDERS: Final = {"qmark": "?", "format": "%s", "pyformat": "%s", "numeric
 class Sql:
     """A connection to PostgreSQL or SQLite."""
 
-    #: "postgresql" or "sqlite".
     dialect: str
     _paramstyle: str
     _execute: Callable[[str, tuple[object, ...]], Rows]
@@ -43,7 +43,7 @@ def adapt(connection: Any) -> Sql:
         TypeError: it is asynchronous, of an unknown kind, or for another database.
     """
     sql = _recognize(connection)
-    if sql.dialect not in {"postgresql", "sqlite"}:
+    if sql.dialect not in DIALECTS:
         raise TypeError(f"the outbox supports PostgreSQL and SQLite, not {sql.dialect}")
     return sql
 

@@ -1,0 +1,11 @@
+"""A back end for Django's task framework, and its worker, `manage.py chronos_worker`.
+
+INSTALLED_APPS += ["chronosdb.contrib.django"]
+TASKS = {"default": {"BACKEND": "chronosdb.contrib.django.ChronosBackend"}}
+"""
+
+from __future__ import annotations
+
+from chronosdb.contrib.django.backend import ChronosBackend
+
+__all__ = ["ChronosBackend"]

@@ -1,0 +1,172 @@
+"""`ChronosBackend`: enqueueing tasks and reading their results."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final
+
+from django.apps import apps
+from django.core import checks
+from django.db import connections, transaction
+from django.utils import timezone
+
+from chronosdb.client import NotFound, Story
+from chronosdb.contrib import outbox
+from chronosdb.contrib.django import records
+from chronosdb.contrib.django.config import Config
+from chronosdb.contrib.django.frameworks import (
+    FRAMEWORKS,
+    ResultDoesNotExist,
+    framework_of,
+    project_framework,
+)
+from chronosdb.contrib.django.topics import GROUP, is_result_id, new_result_id, shared_topics
+from chronosdb.contrib.outbox.sql import DIALECTS, adapt
+from chronosdb.contrib.outbox.table import Table
+
+_BaseTaskBackend: Final[Any] = FRAMEWORKS[0].backend_class
+
+
+class TaskAbandoned(Exception):
+    """The error in the result of a task that was cancelled, dead-lettered or refused."""
+
+
+class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
+    """A back end whose tasks and results are events. It connects on first use."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
+        super().__init__(alias, params)
+        self.task_class = project_framework().base.Task
+        self.config = Config.of(alias, self.options)
+        self.topics = shared_topics(self.config)
+
+    def validate_task(self, task: Any) -> None:
+        """Check a task by the rules, and with the exceptions, of its own framework."""
+        framework_of(task).backend_class.validate_task(self, task)
+
+    def check(self, **_options: Any) -> Iterator[checks.CheckMessage]:
+        """Check the settings, without connecting to anything."""
+        if not apps.is_installed("chronosdb.contrib.django"):
+            yield checks.Warning(
+                "manage.py has no chronos_worker command, and migrate creates no outbox table.",
+                hint="Add 'chronosdb.contrib.django' to INSTALLED_APPS.",
+                id="chronosdb.W001",
+            )
+        if self.config.outbox and connections[self.config.database].vendor not in DIALECTS:
+            yield checks.Error(
+                f"The outbox of TASKS[{self.alias!r}] needs PostgreSQL or SQLite.",
+                hint="Use the option 'on_commit' instead.",
+                id="chronosdb.E001",
+            )
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        """Store a task, or with the option `on_commit` or `outbox`, do so if SQL commits.
+
+        Raises:
+            TypeError, ValueError: the arguments are not JSON, or are too large.
+            ChronosError: no node has confirmed the task.
+        """
+        self.validate_task(task)
+        framework, topic = framework_of(task), self.topics.of(task.queue_name, task.priority)
+        result = framework.base.TaskResult(
+            task=task,
+            id=new_result_id(topic),
+            status=framework.base.TaskResultStatus.READY,
+            enqueued_at=timezone.now(),
+            started_at=None,
+            last_attempted_at=None,
+            finished_at=None,
+            args=args,
+            kwargs=kwargs,
+            backend=self.alias,
+            errors=[],
+            worker_ids=[],
+        )
+        due = task.run_after
+        if due is not None and timezone.is_naive(due):  # USE_TZ is off.
+            due = timezone.make_aware(due, timezone.get_default_timezone())
+        event: dict[str, Any] = {
+            "payload": records.encode(result),
+            "message_id": result.id,
+            "at": due,
+        }
+        announce = partial(framework.signals.task_enqueued.send, type(self), task_result=result)
+        if self.config.outbox:
+            outbox.publish(connections[self.config.database], topic, **event)
+            self._after_commit(announce)
+        elif self.config.on_commit:
+            self._after_commit(partial(self.topics.publish, topic, **event))
+            self._after_commit(announce)
+        else:
+            self.topics.publish(topic, **event)
+            announce()
+        return result
+
+    def _after_commit(self, function: partial[Any]) -> None:
+        transaction.on_commit(function, using=self.config.database)
+
+    def get_result(self, result_id: str) -> Any:
+        """Return a task's current state, or raise TaskResultDoesNotExist."""
+        if is_result_id(result_id):
+            result = self._from_node(result_id)
+            if result is None and self.config.outbox:
+                # The relay may move the row between two of these reads.
+                result = self._from_outbox(result_id) or self._from_node(result_id)
+            if result is not None:
+                return result
+        raise ResultDoesNotExist(result_id)
+
+    def _from_node(self, result_id: str) -> Any:
+        result = self._saved(result_id)
+        if result is not None and result.is_finished:
+            return result
+        story = self._story(result_id)
+        if story is None:
+            return result
+        outcome = story.of(GROUP)
+        if outcome is not None and outcome.state == "acked":
+            return self._saved(result_id)  # It has just finished, or its result has expired.
+        result = result or records.decode(story.event.payload, result_id, self.alias)
+        if reason := _abandoned(story):
+            records.fail(result, TaskAbandoned(reason))
+        return result
+
+    def _saved(self, result_id: str) -> Any:
+        payload = self.topics.saved_result(result_id)
+        return None if payload is None else records.decode(payload, result_id, self.alias)
+
+    def _story(self, result_id: str) -> Story | None:
+        for topic in self.topics.holding(result_id, self.queues):
+            with suppress(NotFound):
+                if story := self.topics.db.story(topic, result_id):
+                    return story
+        return None
+
+    def _from_outbox(self, result_id: str) -> Any:
+        found = Table(adapt(connections[self.config.database])).find(result_id)
+        if found is None:
+            return None
+        payload, error = found
+        result = records.decode(payload, result_id, self.alias)
+        if error is not None:
+            records.fail(result, TaskAbandoned(f"the task is parked in the outbox: {error}"))
+        return result
+
+
+def _abandoned(story: Story) -> str | None:
+    """Return why no worker will run a task, if that is so."""
+    outcome = story.of(GROUP)
+    if story.event.state == "cancelled" or story.withdrawn:
+        return "the task was cancelled"
+    if outcome is None or outcome.state in {"waiting", "running", "retrying"}:
+        return None
+    if outcome.state == "dead":
+        return ": ".join(["the task is a dead letter", *(f.reason for f in outcome.failures[-1:])])
+    return f"the task was {outcome.state}"

@@ -1,0 +1,87 @@
+"""The two task frameworks: `django.tasks` of Django 6, and its backport `django_tasks`.
+
+They have the same design, but separate classes and signals. A project may have both.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from importlib import import_module
+from types import ModuleType
+from typing import Any, Final, NamedTuple
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+
+
+class Framework(NamedTuple):
+    """The parts of one framework."""
+
+    package: ModuleType
+    #: `Task`, `TaskResult` and the like.
+    base: ModuleType
+    signals: ModuleType
+    backend_class: Any
+    does_not_exist: type[Exception]
+    normalize_json: Any
+
+    @property
+    def backends(self) -> Any:
+        """The back ends of the setting TASKS, by alias."""
+        return self.package.task_backends
+
+
+def _available() -> list[Framework]:
+    found = []
+    with suppress(ImportError):
+        found.append(
+            Framework(
+                import_module("django.tasks"),
+                import_module("django.tasks.base"),
+                import_module("django.tasks.signals"),
+                import_module("django.tasks.backends.base").BaseTaskBackend,
+                import_module("django.tasks.exceptions").TaskResultDoesNotExist,
+                import_module("django.utils.json").normalize_json,
+            )
+        )
+    with suppress(ImportError):
+        found.append(
+            Framework(
+                import_module("django_tasks"),
+                import_module("django_tasks.base"),
+                import_module("django_tasks.signals"),
+                import_module("django_tasks.backends.base").BaseTaskBackend,
+                import_module("django_tasks.exceptions").TaskResultDoesNotExist,
+                import_module("django_tasks.utils").normalize_json,
+            )
+        )
+    if not found:
+        raise ImproperlyConfigured(
+            "ChronosBackend needs Django 6, or on Django 5.2: pip install django-tasks"
+        )
+    return found
+
+
+#: Django's own comes first.
+FRAMEWORKS: Final = _available()
+
+#: Code that uses either framework can catch it.
+ResultDoesNotExist: Final[type[Exception]] = type(
+    "TaskResultDoesNotExist",
+    tuple(one.does_not_exist for one in FRAMEWORKS),
+    {"__module__": FRAMEWORKS[0].does_not_exist.__module__},
+)
+
+
+def project_framework() -> Framework:
+    """Return the backport if it is in INSTALLED_APPS or has no alternative, or else Django's own."""
+    listed = any(name.partition(".")[0] == "django_tasks" for name in settings.INSTALLED_APPS)
+    return FRAMEWORKS[-1 if listed else 0]
+
+
+def framework_of(task: object) -> Framework:
+    """Return the framework whose class a task has. Raises TypeError for any other object."""
+    for framework in FRAMEWORKS:
+        if isinstance(task, framework.base.Task):
+            return framework
+    raise TypeError(f"a {type(task).__name__} is not a task: decorate the function with @task")

@@ -1,0 +1,95 @@
+"""A `TaskResult` as JSON: the payload of a task's event, and of each later state of its result."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import traceback
+from typing import Any, Final
+
+from django.utils import timezone
+from django.utils.module_loading import import_string
+
+from chronosdb.contrib.django.frameworks import framework_of
+
+#: Of a payload's 4 MiB, this leaves room for a traceback and the ids of workers.
+_VALUES_BYTES_MAX: Final = 7 * 512 * 1024
+_TRACEBACK_CHARS_MAX: Final = 64 * 1024
+_TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+
+
+def encode(result: Any) -> bytes:
+    """Encode a result. Raises ValueError if its arguments and return value are too large."""
+    task = result.task
+    record = {
+        "task": task.module_path,
+        "args": result.args,
+        "kwargs": result.kwargs,
+        "queue_name": task.queue_name,
+        "priority": int(task.priority),
+        "run_after": task.run_after,
+        "status": result.status,
+        **{name: getattr(result, name) for name in _TIMES},
+        "worker_ids": result.worker_ids,
+        "errors": [[error.exception_class_path, error.traceback] for error in result.errors],
+        "return_value": result.return_value if result.status == "SUCCESSFUL" else None,
+    }
+    text = json.dumps(record, ensure_ascii=False, default=dt.datetime.isoformat)
+    payload = text.encode(errors="backslashreplace")  # JSON has the same escape for a surrogate.
+    if len(payload) > _VALUES_BYTES_MAX and result.status in {"READY", "SUCCESSFUL"}:
+        raise ValueError(
+            f"the arguments and return value of {task.module_path} take {len(payload):,} bytes,"
+            f" but at most {_VALUES_BYTES_MAX:,} are allowed: store the data, and pass its id"
+        )
+    return payload
+
+
+def decode(payload: bytes, result_id: str, backend: str) -> Any:
+    """Decode a result, which imports its task. Raises whatever that import or a bad record does."""
+    record = json.loads(payload)
+    task = import_string(record["task"])
+    base = framework_of(task).base
+    result = base.TaskResult(
+        task=task.using(
+            priority=record["priority"],
+            queue_name=record["queue_name"],
+            run_after=_time(record["run_after"]),
+            backend=backend,
+        ),
+        id=result_id,
+        status=base.TaskResultStatus(record["status"]),
+        args=record["args"],
+        kwargs=record["kwargs"],
+        backend=backend,
+        errors=[
+            base.TaskError(exception_class_path=path, traceback=text)
+            for path, text in record["errors"]
+        ],
+        worker_ids=record["worker_ids"],
+        **{name: _time(record[name]) for name in _TIMES},
+    )
+    update(result, _return_value=record["return_value"])
+    return result
+
+
+def update(result: Any, **fields: object) -> None:
+    """Change a frozen result, as Django's own back ends do."""
+    for name, value in fields.items():
+        if name == "status":
+            value = type(result.status)(value)  # noqa: PLW2901 - the enum of the same framework
+        object.__setattr__(result, name, value)
+
+
+def fail(result: Any, error: BaseException) -> None:
+    """Mark a result as failed. A long traceback loses its middle."""
+    text, half = "".join(traceback.format_exception(error)), _TRACEBACK_CHARS_MAX // 2
+    if len(text) > _TRACEBACK_CHARS_MAX:
+        text = f"{text[:half]}\n…\n{text[-half:]}"
+    path = f"{type(error).__module__}.{type(error).__qualname__}"
+    task_error = framework_of(result.task).base.TaskError
+    result.errors.append(task_error(exception_class_path=path, traceback=text))
+    update(result, status="FAILED", finished_at=timezone.now(), _return_value=None)
+
+
+def _time(text: str | None) -> dt.datetime | None:
+    return None if text is None else dt.datetime.fromisoformat(text)

@@ -1,0 +1,102 @@
+"""The topics of a back end: three for each queue, by priority, and one for results."""
+
+from __future__ import annotations
+
+import re
+import zlib
+from collections.abc import Collection
+from contextlib import suppress
+from functools import cache
+from typing import Any, Final
+
+from django.utils.crypto import get_random_string
+
+from chronosdb.client import AuthError, Conflict, NotFound, sync
+from chronosdb.contrib.django.config import Config
+
+GROUP: Final = "django"
+#: The ends of a queue's topic names, by the sign of the priority, highest first.
+BANDS: Final = {1: ".high", 0: "", -1: ".low"}
+#: Nothing is deleted before the topic's dedup window ends, which is the lifetime of a result.
+_RETENTION: Final = "7d"
+_TAG_CHARS: Final = 8
+_RESULT_ID: Final = re.compile(r"[0-9a-f]{8}[0-9A-Za-z]{24}")
+
+
+class Topics:
+    """The client of a back end, and the names of its topics."""
+
+    def __init__(self, config: Config) -> None:
+        self.db = sync.connect(
+            config.server, token=config.token, tls=config.tls, timeout=config.timeout, lazy=True
+        )
+        self._prefix = config.prefix
+        self.results = f"{config.prefix}_results"
+        self._created: set[str] = set()
+
+    def of(self, queue: str, priority: int) -> str:
+        """Return the topic of a task. An odd character becomes a dot and two hex digits a byte."""
+        name = re.sub(rb"[^\w-]", lambda byte: b".%02x" % byte[0][0], queue.encode()).decode()
+        return f"{self._prefix}.{name}{BANDS[(priority > 0) - (priority < 0)]}"
+
+    def holding(self, result_id: str, queues: Collection[str]) -> list[str]:
+        """Return the topics that may hold a task. Without `queues`, all queues are considered."""
+        names = [self.of(queue, band) for queue in queues for band in BANDS]
+        names = names or [topic.name for topic in self.db.topics() if self._is_queue(topic.name)]
+        return [name for name in names if result_id.startswith(_tag(name))]
+
+    def create(self, topic: str) -> None:
+        """Create a topic of this back end, unless this process has done so. Ignore any other."""
+        if topic in self._created or not (topic == self.results or self._is_queue(topic)):
+            return
+        # An operator may have created it with other settings, and kept that right to themselves.
+        with suppress(Conflict, AuthError):
+            self.db.create_topic(topic, retention=_RETENTION)
+        if topic != self.results:
+            with suppress(AuthError):  # Without a group, retention would not wait for a worker.
+                self.db.create_group(topic, GROUP)
+        self._created.add(topic)
+
+    def publish(self, topic: str, **event: Any) -> None:
+        """Publish to a topic, which is created first, and again if somebody has deleted it."""
+        self.create(topic)
+        try:
+            self.db.publish(topic, **event)
+        except NotFound:
+            self._created.discard(topic)
+            self.create(topic)
+            self.db.publish(topic, **event)
+
+    def save_result(self, result_id: str, payload: bytes) -> None:
+        """Store the new state of a result."""
+        self.publish(self.results, payload=payload, message_id=result_id, replace=True)
+
+    def saved_result(self, result_id: str) -> bytes | None:
+        """Return the last state of a result, or None if its task has not started."""
+        with suppress(NotFound):
+            if saved := self.db.get(self.results, result_id):
+                return saved.payload
+        return None
+
+    def _is_queue(self, topic: str) -> bool:
+        return topic.startswith(f"{self._prefix}.")
+
+
+@cache
+def shared_topics(config: Config) -> Topics:
+    """Return the one `Topics` of this process. Django makes a back end for each thread or task."""
+    return Topics(config)
+
+
+def new_result_id(topic: str) -> str:
+    """Return a random id that begins with a hash of its topic, so a look-up asks only that one."""
+    return _tag(topic) + get_random_string(32 - _TAG_CHARS)
+
+
+def is_result_id(text: object) -> bool:
+    """Return whether `new_result_id` could have returned this."""
+    return isinstance(text, str) and _RESULT_ID.fullmatch(text) is not None
+
+
+def _tag(topic: str) -> str:
+    return f"{zlib.crc32(topic.encode()):0{_TAG_CHARS}x}"

@@ -1,0 +1,90 @@
+"""The tasks of the Django tests."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import sys
+import time
+from importlib import import_module
+from pathlib import Path
+
+from django.db import connection
+
+from tests.contrib.django_site import FRAMEWORK
+
+task = import_module(FRAMEWORK).task
+signals = import_module(f"{FRAMEWORK}.signals")
+
+
+@task
+def echo(*args, **kwargs):
+    return args, kwargs
+
+
+@task
+async def double(number):
+    await asyncio.sleep(0)
+    return 2 * number
+
+
+@task(takes_context=True)
+def about(context, items):
+    items.clear()
+    return context.task_result.id, context.attempt, context.task_result.status
+
+
+@task
+def misbehave(how):
+    if how == "exit":
+        sys.exit(3)
+    if how == "raise":
+        raise KeyError("\ud83d" + "x" * 5_000_000)
+    return object() if how == "object" else "x" * 5_000_000
+
+
+@task
+def hold(folder):
+    """Count the runs in the file "runs", and wait for the file "go"."""
+    with Path(folder, "runs").open("a") as runs:
+        runs.write("x")
+    while not Path(folder, "go").exists():
+        time.sleep(0.01)
+
+
+@task
+async def hang():
+    await asyncio.sleep(600)
+
+
+@task
+def crash():
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@task
+def leave_a_broken_connection():
+    connection.ensure_connection()
+    connection.connection.close()
+
+
+@task
+def query():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT 7")
+        return cursor.fetchone()[0]
+
+
+def not_a_task(path):
+    Path(path).touch()
+
+
+def _report(signal, task_result, **_):
+    name = "started" if signal is signals.task_started else "finished"
+    error = getattr(sys.exc_info()[0], "__name__", None)
+    sys.stdout.write(f"signal {name} {task_result.id} {task_result.status} {error}\n")
+
+
+signals.task_started.connect(_report)
+signals.task_finished.connect(_report)

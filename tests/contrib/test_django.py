@@ -1,0 +1,390 @@
+"""The Django back end, with a real node and real `manage.py chronos_worker` processes."""
+
+from __future__ import annotations
+
+import datetime as dt
+import json
+import time
+from contextlib import contextmanager, suppress
+from importlib import import_module
+from itertools import pairwise
+
+import django
+import pytest
+import trio
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management import CommandError, call_command
+from django.db import connections, transaction
+from django.test import override_settings
+from django.utils import timezone
+
+from chronosdb.client import ConnectionLost, sync
+from tests.contrib.django_site import FRAMEWORK, backend, settings_of, write_site
+from tests.process.harness import NodeProcess, free_port
+from tests.process.programs import Program
+from tests.support.soak import soak
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def jobs():
+    """Set Django up in this process, and return the module with the tasks."""
+    if not settings.configured:
+        settings.configure(**settings_of(backend("127.0.0.1:1", "unused"), {}), LOGGING_CONFIG=None)
+        django.setup()
+    return import_module("tests.contrib.django_jobs")
+
+
+class Site:
+    """A project whose settings hold in this process and in its workers."""
+
+    def __init__(self, directory, server, prefix):
+        self.directory, self.server, self.prefix = directory, server, prefix
+
+    @contextmanager
+    def configured(self, database=None, **options):
+        database = database or {
+            "ENGINE": "django.db.backends.sqlite3",
+            "NAME": str(self.directory / "db.sqlite3"),
+        }
+        values = settings_of(backend(self.server, self.prefix, **options), database)
+        write_site(self.directory, values)
+        connections.settings = connections.configure_settings({"default": dict(database)})
+        with suppress(AttributeError):
+            del connections["default"]
+        with override_settings(TASKS=values["TASKS"]):
+            try:
+                yield self
+            finally:
+                connections.close_all()
+                with suppress(ConnectionLost):
+                    self.backend.topics.db.close()
+                import_module("chronosdb.contrib.django.topics").shared_topics.cache_clear()
+
+    @property
+    def backend(self):
+        return import_module(FRAMEWORK).task_backends["default"]
+
+    def worker(self, *options):
+        return Program(self.directory, "", "python", "manage.py", "chronos_worker", *options)
+
+
+@pytest.fixture
+def bare(jobs, tmp_path, server, name):  # noqa: ARG001 - sets Django up
+    return Site(tmp_path, server, name)
+
+
+@pytest.fixture
+def site(bare):
+    with bare.configured():
+        yield bare
+
+
+@pytest.fixture
+def db(server):
+    with sync.connect(server) as client:
+        yield client
+
+
+def until(condition, what="the condition"):
+    deadline = time.monotonic() + 20
+    while not condition():
+        assert time.monotonic() < deadline, f"waited in vain for {what}"
+        time.sleep(0.01)
+
+
+def reaches(result, *statuses):
+    until(lambda: result.refresh() or result.status in statuses, f"{statuses} of {result}")
+    return result
+
+
+def finished(result):
+    return reaches(result, "SUCCESSFUL", "FAILED")
+
+
+def does_not_exist():
+    return pytest.raises(import_module(f"{FRAMEWORK}.exceptions").TaskResultDoesNotExist)
+
+
+class TestWithOneWorker:
+    @pytest.fixture(scope="class")
+    @staticmethod
+    def worker(jobs, tmp_path_factory, server):  # noqa: ARG004 - sets Django up
+        site = Site(tmp_path_factory.mktemp("site"), server, "shared")
+        with site.configured(), site.worker() as program:
+            yield program
+
+    @pytest.mark.usefixtures("worker")
+    def test_a_result_goes_from_ready_through_running_to_successful(self, jobs, tmp_path):
+        running = reaches(jobs.hold.enqueue(str(tmp_path)), "RUNNING")
+        waiting = jobs.echo.using(queue_name="mail: é", priority=7).enqueue((1, b"b"), to="\ud83d")
+        ready = jobs.echo.get_result(waiting.id)
+        assert (ready.status, ready.started_at, ready.attempts) == ("READY", None, 0)
+        assert (ready.task, ready.args, ready.enqueued_at) == (
+            waiting.task,
+            [[1, "b"]],
+            waiting.enqueued_at,
+        )
+        (tmp_path / "go").touch()
+        assert finished(waiting).return_value == [[[1, "b"]], {"to": "\ud83d"}]
+        assert waiting.enqueued_at < waiting.started_at <= waiting.finished_at
+        assert finished(running).attempts == 1
+
+    @pytest.mark.usefixtures("worker")
+    def test_async_tasks_and_contexts(self, jobs):
+        from asgiref.sync import async_to_sync  # noqa: PLC0415 - part of Django
+
+        doubled = finished(async_to_sync(jobs.double.aenqueue)(21))
+        assert async_to_sync(jobs.double.aget_result)(doubled.id).return_value == 42
+        about = jobs.about.get_result(finished(jobs.about.enqueue([1])).id)
+        assert (about.return_value, about.args) == ([about.id, 1, "RUNNING"], [[1]])
+
+    @pytest.mark.parametrize(
+        ("how", "error"),
+        [("raise", KeyError), ("exit", SystemExit), ("object", TypeError), ("huge", ValueError)],
+    )
+    def test_a_failure_is_final_and_signalled_with_its_exception(self, jobs, worker, how, error):
+        result = finished(jobs.misbehave.enqueue(how))
+        assert (result.status, result.attempts) == ("FAILED", 1)
+        assert [one.exception_class for one in result.errors] == [error]
+        assert result.errors[0].traceback.startswith("Traceback")
+        until(lambda: f"signal finished {result.id} FAILED {error.__name__}" in worker.output)
+        assert f"signal started {result.id} RUNNING None" in worker.output
+
+    @pytest.mark.usefixtures("worker")
+    def test_higher_priorities_run_first(self, jobs, tmp_path):
+        reaches(jobs.hold.using(priority=-1).enqueue(str(tmp_path)), "RUNNING")
+        results = [jobs.echo.using(priority=n).enqueue() for n in (-100, 0, 1, -1, 0, 100)]
+        time.sleep(0.2)  # For the last one to reach the worker's buffer.
+        (tmp_path / "go").touch()
+        results = sorted(map(finished, results), key=lambda result: result.started_at)
+        assert [result.task.priority for result in results] == [1, 100, 0, 0, -100, -1]
+        assert all(one.finished_at <= next_.started_at for one, next_ in pairwise(results))
+
+    @pytest.mark.usefixtures("worker")
+    def test_run_after_waits_in_the_database(self, jobs, db):
+        due = timezone.now() + dt.timedelta(seconds=0.5)
+        result = jobs.echo.using(run_after=due).enqueue()
+        assert 0 <= db.get("shared.default", result.id).schedule_ts - due.timestamp() * 1000 <= 1
+        assert finished(result).started_at >= due
+
+    @pytest.mark.usefixtures("worker")
+    def test_a_task_does_not_inherit_a_broken_connection(self, jobs):
+        jobs.leave_a_broken_connection.enqueue()
+        assert finished(jobs.query.enqueue()).return_value == 7
+
+    @pytest.mark.usefixtures("worker")
+    def test_deleting_the_results_repeats_no_task(self, jobs, db, tmp_path):
+        earlier = finished(jobs.echo.enqueue())
+        running = reaches(jobs.hold.enqueue(str(tmp_path)), "RUNNING")
+        db.delete_topic("shared_results")
+        (tmp_path / "go").touch()
+        assert (finished(running).status, running.attempts) == ("SUCCESSFUL", 1)
+        with does_not_exist():
+            earlier.refresh()
+
+    @pytest.mark.usefixtures("worker")
+    def test_an_event_that_names_no_task_is_a_dead_letter(self, jobs, db, tmp_path):
+        record = json.loads(db.get("shared.default", jobs.echo.enqueue().id).payload)
+        record |= {"task": f"{jobs.__name__}.not_a_task", "args": [str(tmp_path / "ran")]}
+        db.publish("shared.default", json=record)
+        db.publish("shared.default", b"\xff")
+        until(lambda: len(list(db.dlq.list("shared.default"))) == 2)
+        reasons = [letter.reason for letter in db.dlq.list("shared.default")]
+        assert all(reason.startswith("cannot load the task") for reason in reasons)
+        assert "is not a task" in reasons[0]
+        assert not (tmp_path / "ran").exists()
+
+
+def test_a_killed_workers_task_is_repeated_and_sigterm_lets_it_finish(jobs, site, tmp_path):
+    result = jobs.hold.enqueue(str(tmp_path))
+    with site.worker():
+        until((tmp_path / "runs").exists)
+    with site.worker() as second:
+        until(lambda: (tmp_path / "runs").read_text() == "xx")
+        second.process.terminate()
+        until(lambda: "stopping" in second.output)
+        (tmp_path / "go").touch()
+        assert second.process.wait(20) == 0
+    assert (finished(result).status, len(set(result.worker_ids))) == ("SUCCESSFUL", 2)
+
+
+@pytest.mark.soak
+def test_a_second_signal_returns_the_running_task(jobs, site, db):
+    with site.worker() as worker:
+        result = reaches(jobs.hang.enqueue(), "RUNNING")
+        worker.process.terminate()
+        until(lambda: "stopping" in worker.output)
+        worker.process.terminate()
+        assert worker.process.wait(20) == 0
+    assert db.story(f"{site.prefix}.default", result.id).of("django").state == "waiting"
+
+
+@pytest.mark.parametrize("concurrency", ["2", soak("1")])
+async def test_a_task_that_outlives_its_node_runs_once(jobs, bare, tmp_path, concurrency):
+    async with NodeProcess(tmp_path / "data", tmp_path / "log", ("--http", "off")) as node:
+        await node.start()
+        bare.server = node.address
+        with bare.configured(), bare.worker("--concurrency", concurrency) as worker:
+            result = jobs.hold.enqueue(str(tmp_path))
+            until((tmp_path / "runs").exists)
+            await node.kill()
+            await node.start()
+            topic, db = f"{bare.prefix}.default", bare.backend.topics.db
+            until(lambda: db.group(topic, "django").members)
+            await trio.sleep(0.3)
+            (tmp_path / "go").touch()
+            assert finished(result).status == "SUCCESSFUL"
+            until(lambda: db.groups(topic)[0].lag == 0)
+            await worker.stop()
+    assert (tmp_path / "runs").read_text() == "x"
+
+
+@pytest.mark.soak
+def test_a_task_that_kills_its_workers_fails_in_the_end(jobs, site, db):
+    db.create_topic(f"{site.prefix}.default", max_attempts=1)
+    result = jobs.crash.enqueue()
+    for _ in range(3):
+        with site.worker() as worker:
+            assert worker.process.wait(30) == -9
+    assert "dead letter" in finished(result).errors[-1].traceback
+
+
+def test_a_cancelled_task_has_failed(jobs, site, db):
+    later = jobs.echo.using(run_after=timezone.now() + dt.timedelta(days=30)).enqueue()
+    queued = jobs.echo.enqueue()
+    for result in (later, queued):
+        assert reaches(result, "READY").errors == []
+        db.cancel(f"{site.prefix}.default", result.id, queued=True)
+        assert reaches(result, "FAILED").errors[0].exception_class.__name__ == "TaskAbandoned"
+
+
+def test_a_queue_keeps_its_tasks_for_a_worker_that_has_never_run(jobs, site, db):
+    topic = f"{site.prefix}.default"
+    for _ in range(2):
+        jobs.echo.enqueue()
+        assert [(group.name, group.lag) for group in db.groups(topic)] == [("django", 1)]
+        db.delete_topic(topic)
+
+
+def test_any_queue_is_found_if_the_setting_lists_none(jobs, site):
+    with override_settings(TASKS={"default": settings.TASKS["default"] | {"QUEUES": []}}):
+        result = jobs.echo.using(queue_name="a.dlq").enqueue()
+        assert site.backend.get_result(result.id).task.queue_name == "a.dlq"
+
+
+def test_a_naive_time_is_in_the_projects_zone(jobs, site, db):
+    with override_settings(USE_TZ=False, TIME_ZONE="Asia/Tokyo"):
+        result = jobs.echo.using(run_after=dt.datetime(2090, 1, 1, 9)).enqueue()  # noqa: DTZ001
+        assert jobs.echo.get_result(result.id).task == result.task
+    assert db.get(f"{site.prefix}.default", result.id).schedule_ts == 3_786_912_000_000
+
+
+@pytest.mark.parametrize("result_id", ["", "x" * 500, "0" * 32, "\0", None])
+def test_an_unknown_id_does_not_exist(site, result_id):
+    with does_not_exist():
+        site.backend.get_result(result_id)
+
+
+def test_bad_arguments_are_refused_at_once(jobs, bare):
+    with bare.configured(on_commit=True), transaction.atomic():
+        with pytest.raises(TypeError):
+            jobs.echo.enqueue(object())
+        with pytest.raises(ValueError, match="store the data"):
+            jobs.echo.enqueue("x" * 4_000_000)
+
+
+@contextmanager
+def announcements(jobs):
+    seen = []
+
+    def receive(task_result, **_):
+        seen.append(task_result.id)
+
+    jobs.signals.task_enqueued.connect(receive)
+    try:
+        yield seen
+    finally:
+        jobs.signals.task_enqueued.disconnect(receive)
+
+
+def commit_one_and_roll_one_back(jobs):
+    with announcements(jobs) as seen, transaction.atomic():
+        kept = jobs.echo.enqueue("kept")
+        with suppress(KeyError), transaction.atomic():
+            dropped = jobs.echo.enqueue("dropped")
+            raise KeyError
+        assert seen == []
+        transaction.on_commit(lambda: seen.append("the end"))
+    assert seen == [kept.id, "the end"]
+    with does_not_exist():
+        dropped.refresh()
+    return reaches(kept, "READY")
+
+
+def test_on_commit_enqueues_only_what_commits(jobs, bare, db):
+    with bare.configured(on_commit=True):
+        kept = commit_one_and_roll_one_back(jobs)
+    assert [event.message_id for event in db.replay(f"{bare.prefix}.default")] == [kept.id]
+
+
+@pytest.mark.parametrize("vendor", ["postgresql", soak("sqlite")])
+def test_the_worker_relays_the_outbox(jobs, bare, db, vendor, request):
+    database = None
+    if vendor == "postgresql":
+        port, name = request.getfixturevalue("postgresql").rpartition(":")[2].split("/")
+        address = {"HOST": "127.0.0.1", "PORT": port, "USER": "postgres", "NAME": name}
+        database = {"ENGINE": "django.db.backends.postgresql", **address}
+    with bare.configured(database, outbox=True):
+        with pytest.raises(CommandError, match="migrate"):
+            call_command("chronos_worker", verbosity=0)
+        call_command("migrate", verbosity=0)
+        kept = commit_one_and_roll_one_back(jobs)
+        with bare.worker() as worker:
+            assert finished(kept).return_value == [["kept"], {}]
+            worker.process.terminate()
+            assert worker.process.wait(20) == 0
+    assert [event.message_id for event in db.replay(f"{bare.prefix}.default")] == [kept.id]
+
+
+def test_check_migrate_and_the_outbox_need_no_node(jobs, bare):
+    bare.server = f"127.0.0.1:{free_port()}"
+    with bare.configured(outbox=True):
+        call_command("check", fail_level="WARNING")
+        call_command("migrate", verbosity=0)
+        assert jobs.echo.enqueue().status == "READY"
+        with pytest.raises(CommandError, match=bare.server):
+            call_command("chronos_worker", verbosity=0)
+
+
+@pytest.mark.usefixtures("site")
+@pytest.mark.parametrize(
+    ("words", "text"),
+    [
+        (["--queue-name", "default,male"], "no queue 'male'"),
+        (["--backend", "other"], "--backend other"),
+        (["--concurrency", "0"], "concurrency must be"),
+        (["--grace", "soon"], "invalid grace"),
+    ],
+)
+def test_a_bad_flag_is_explained(words, text):
+    with pytest.raises(CommandError, match=text):
+        call_command("chronos_worker", *words, verbosity=0)
+
+
+@pytest.mark.usefixtures("jobs")
+@pytest.mark.parametrize(
+    ("options", "text"),
+    [
+        ({"host": "db"}, "unknown option 'host'"),
+        ({"outbox": "no"}, "must be a bool"),
+        ({"outbox": True, "on_commit": True}, "not both"),
+        ({"outbox": True, "database": "other"}, "DATABASES has no 'other'"),
+        ({"prefix": "a.b"}, "prefix must be"),
+    ],
+)
+def test_a_bad_option_is_explained(options, text):
+    with pytest.raises(ImproperlyConfigured, match=text):
+        import_module("chronosdb.contrib.django").ChronosBackend("default", {"OPTIONS": options})
