@@ -219,7 +219,8 @@ def test_a_second_signal_returns_the_running_task(jobs, site, db):
         until(lambda: "stopping" in worker.output)
         worker.process.terminate()
         assert worker.process.wait(20) == 0
-    assert db.story(f"{site.prefix}.default", result.id).of("django").state == "waiting"
+    outcome = db.story(f"{site.prefix}.default", result.id).of("django")
+    assert (outcome.state, outcome.failures) == ("retrying", [])
 
 
 @pytest.mark.parametrize("concurrency", ["2", soak("1")])

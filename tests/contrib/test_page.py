@@ -1,0 +1,77 @@
+"""The Django, outbox and tracing examples of docs/integrations.md, run as they are printed."""
+
+from __future__ import annotations
+
+import shlex
+import sqlite3
+from contextlib import closing
+
+import pytest
+import trio
+
+from chronosdb.client import connect
+from tests.contrib.django_site import FRAMEWORK, write_site
+from tests.process.programs import Program
+from tests.tidy.doc_runner import ADDRESS, steps
+from tests.tidy.repository import read
+
+pytestmark = pytest.mark.slow
+
+_SDK = """
+from opentelemetry import trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import ConsoleSpanExporter, SimpleSpanProcessor
+
+trace.set_tracer_provider(provider := TracerProvider())
+provider.add_span_processor(SimpleSpanProcessor(ConsoleSpanExporter()))
+"""
+
+
+def blocks(heading: str) -> list[str]:
+    section = read("docs/integrations.md").split(f"\n## {heading}\n")[1].split("\n## ")[0]
+    return [step.body for step in steps(section)]
+
+
+async def test_the_django_example_runs_with_tracing(server, tmp_path):
+    (settings, tasks, command), [tracing] = blocks("Django Tasks"), blocks("OpenTelemetry")
+    write_site(tmp_path, {"INSTALLED_APPS": ["django_tasks"] * (FRAMEWORK == "django_tasks")})
+    with (tmp_path / "settings.py").open("a") as file:
+        file.write(settings.replace(ADDRESS, server) + tracing + _SDK)
+    (tmp_path / "shop.py").write_text(tasks.replace("django.tasks", FRAMEWORK))
+    place = ["python", "manage.py", "shell", "-c", "import shop; shop.place(7)"]
+    with (
+        Program(tmp_path, "", *place) as application,
+        Program(tmp_path, "", *shlex.split(command)) as worker,
+    ):
+        await application.exits()
+        await worker.prints("path=shop.remind state=SUCCESSFUL")
+        await worker.stop()
+        async with connect(server) as db:
+            now, _ = [event async for event in db.replay("django.default")]
+            result = await db.get("django_results", now.message_id)
+            assert result.json()["return_value"] == "reminded of order 7"
+            assert await db.count_pending("django.default") == 1
+        producer = now.meta["traceparent"].split("-")[2]
+        assert producer in application.output
+        assert producer in worker.output.partition('"name": "process django.default"')[2]
+
+
+async def test_the_outbox_example_runs(server, tmp_path, monkeypatch):
+    program, commands = blocks("SQL outbox")
+    init, run = (shlex.split(line, comments=True) for line in commands.splitlines())
+    monkeypatch.setenv("CHRONOS_OUTBOX_DSN", "sqlite:///shop.db")
+    with closing(sqlite3.connect(tmp_path / "shop.db")) as sql:
+        sql.execute("CREATE TABLE orders (id, paid)")
+    async with connect(server) as db:
+        await db.create_topic("reminders")
+        for message_id in ("unpaid-7", "renewal-7"):
+            await db.publish("reminders", message_id, message_id=message_id, after="1h")
+        for words in (init, ["python", "-c", program]):
+            with Program(tmp_path, server, *words) as step:
+                await step.exits()
+        with Program(tmp_path, server, *run) as relay, trio.fail_after(30):
+            while (await db.get("reminders", "unpaid-7")).state == "pending":  # noqa: ASYNC110
+                await trio.sleep(0.02)
+            await relay.stop()
+        pending = [event.payload async for event in db.pending("reminders")]
+    assert pending == [b'{"order":7}', b"renewal-7"]
