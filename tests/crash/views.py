@@ -63,6 +63,9 @@ class _SnapshotStore:
         self._part.delete_range(start, stop)
         self._remember()
 
+    def compact(self, start: bytes, stop: bytes) -> None:
+        self._part.compact(start, stop)
+
     def namespaced(self, prefix: bytes) -> KeyValue:
         return _SnapshotStore(self._part.namespaced(prefix), self._remember)
 

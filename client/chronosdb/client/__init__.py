@@ -21,7 +21,7 @@ from chronosdb.client.publishing.new_event import prepare_event
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail
-from chronosdb.client.results import GroupEvent, PublishResult, StoredEvent, Story
+from chronosdb.client.results import EraseResult, GroupEvent, PublishResult, StoredEvent, Story
 from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.client.transaction import Transaction
@@ -46,6 +46,7 @@ from chronosdb.wire.errors import (
 from chronosdb.wire.event import Event
 from chronosdb.wire.messages import (
     Access,
+    ErasureStatus,
     FailedAttempt,
     GroupControls,
     GroupInfo,
@@ -79,6 +80,8 @@ __all__ = [
     "DeadLetter",
     "Delivery",
     "DeliveryBatch",
+    "EraseResult",
+    "ErasureStatus",
     "Event",
     "FailedAttempt",
     "GroupControls",

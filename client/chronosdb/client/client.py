@@ -11,6 +11,7 @@ from typing import TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
+from msgspec.structs import replace
 
 from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
@@ -64,7 +65,7 @@ from chronosdb.client.publishing.shared_frames import SharedFrames
 from chronosdb.client.replay.options import ReplayOptions, check_follow, check_speed, replay_options
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail, open_tail
-from chronosdb.client.results import GroupEvent, PublishResult, StoredEvent, Story
+from chronosdb.client.results import EraseResult, GroupEvent, PublishResult, StoredEvent, Story
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
@@ -92,6 +93,7 @@ from chronosdb.wire.limits import (
     MIN_TIME_MS,
 )
 from chronosdb.wire.messages import (
+    ErasureStatus,
     GroupControls,
     GroupInfo,
     GroupMove,
@@ -555,6 +557,34 @@ class Client:
         return await cancel_where(
             self._cluster, selection, partitions, dry_run=bool(dry_run), queued=bool(queued)
         )
+
+    async def erase(self, topic: str, *, key: Key, dry_run: bool = False) -> EraseResult:
+        """Erase all events and dead letters of a key, for good, and return their numbers.
+
+        Pending events are cancelled, and no reader gets any of the events afterwards. Their payloads
+        and headers leave the disks later; see `erasure_status`. With `dry_run`, only count them. The
+        numbers may be too low if a connection is lost during the call.
+
+        Raises:
+            NotFound: no such topic.
+        """
+        request = m.Erase(0, check_name("topic", topic), check_key(key), None, bool(dry_run))
+        events = pending = letters = 0
+        while True:
+            done = await self._cluster.call(request)
+            events, pending = events + done.events, pending + done.pending
+            letters += done.dead_letters
+            if done.next is None:
+                return EraseResult(events, pending, letters)
+            request = replace(request, after=done.next)
+
+    async def erasure_status(self, topic: str) -> ErasureStatus:
+        """Tell whether the bytes of a topic's erased events have left every replica's files.
+
+        Raises:
+            NotFound: no such topic.
+        """
+        return (await self._cluster.call(m.DescribeErasure(0, check_name("topic", topic)))).status
 
     def _pending_filter(
         self,

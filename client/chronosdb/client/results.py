@@ -42,6 +42,14 @@ class PublishResult(msgspec.Struct, frozen=True, eq=False, gc=False):
         return self.message_id, self.partition, self.offset, self.duplicate
 
 
+class EraseResult(msgspec.Struct, frozen=True):
+    """How many events and dead letters were erased. `pending` of the events were also cancelled."""
+
+    events: int
+    pending: int
+    dead_letters: int
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredEvent:
     """A stored event. `state` is "pending", "fired" or "cancelled"."""

@@ -12,7 +12,7 @@ Layout, little-endian, no padding (n = count)::
 has length 0. `meta` is a msgpack map. Flag bit 0 (RELATIVE) marks times computed from the time of
 the call, which deduplication ignores. Flag bit 1 (EXPIRES) marks a body that starts with the expiry
 time in epoch ms. Flag bit 7 (TARGETED), which only a node may set, marks a dead letter that is
-retried for one consumer group.
+retried for one consumer group. Bits 6 and 7 together (ERASED) mark an event that was erased.
 """
 
 from __future__ import annotations
@@ -44,6 +44,8 @@ NOW: Final = -(2**63)
 RELATIVE: Final = 1
 EXPIRES: Final = 2
 TARGETED: Final = 0x80
+#: An erased event is targeted at no group.
+ERASED: Final = TARGETED | 0x40
 _KNOWN_FLAGS: Final = bytes(range((RELATIVE | EXPIRES) + 1))
 
 _COUNT_BYTES: Final = 4
@@ -312,6 +314,14 @@ class EventBatch:
         stop = self.body_ends[i + 1] - self.payload_len[i] - self.meta_len[i]
         return bytes(self.blob[stop - self.key_len[i] : stop]) or None
 
+    def keys(self) -> list[bytes]:
+        """Return the keys of all events; an event without one has an empty key."""
+        starts: Iterable[int] = self.body_ends
+        if self.expiry_len:
+            starts = map(add, starts, self.expiry_len)
+        blob = bytes(self.blob)
+        return [blob[at : at + size] for at, size in zip(starts, self.key_len, strict=False)]
+
     def meta(self, i: int) -> bytes:
         """Return the encoded headers of event `i`; empty if it has none."""
         stop = self.body_ends[i + 1] - self.payload_len[i]
@@ -331,6 +341,15 @@ class EventBatch:
         assert len(due) == 8 * self.count
         rest = self.blob[_COUNT_BYTES + len(due) :]
         return EventBatch(b"".join((self.blob[:_COUNT_BYTES], due, rest)))
+
+    def blanked(self, rows: Iterable[int]) -> bytes:
+        """Encode the batch with these events flagged ERASED, and zeros for their meta and payload."""
+        blob, ends = bytearray(self.blob), self.body_ends
+        for i in rows:
+            blob[self._ids_at - self.count + i] |= ERASED
+            nbytes = self.meta_len[i] + self.payload_len[i]
+            blob[ends[i + 1] - nbytes : ends[i + 1]] = bytes(nbytes)
+        return bytes(blob)
 
     def one(self, i: int, due_ms: int) -> bytes:
         """Encode event `i` as a batch of its own, with the due time `due_ms`."""

@@ -39,6 +39,7 @@ from chronosdb.wal.options import LogOptions
 from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND, Draft, Point, Record
 from chronosdb.wal.recovery import Recovery
 from chronosdb.wal.segment import SegmentInfo
+from chronosdb.wal.segment_copy import SegmentCopy
 from chronosdb.wal.verify import Problem, VerifyReport, verify
 
 if TYPE_CHECKING:
@@ -85,6 +86,7 @@ __all__ = [
     "Problem",
     "Record",
     "Recovery",
+    "SegmentCopy",
     "SegmentInfo",
     "TooLarge",
     "UnreadableRecord",

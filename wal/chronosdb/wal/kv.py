@@ -35,6 +35,13 @@ class KeyValue(Protocol):
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
         """Delete the keys with `start` <= key < `stop`. Not atomic."""
 
+    def compact(self, start: bytes, stop: bytes) -> None:
+        """Remove from the files the earlier values of the keys between two that are never used.
+
+        Raises:
+            DiskFull: there is too little space for it.
+        """
+
     def namespaced(self, prefix: bytes) -> KeyValue:
         """Return a view of the keys that begin with `prefix`, with the prefix hidden."""
 

@@ -16,7 +16,7 @@ try:  # The same binding under two names; the platform decides which is installe
 except ModuleNotFoundError:
     import plyvel
 
-from chronosdb.wal.errors import ViewsCorrupt, ViewsUnavailable
+from chronosdb.wal.errors import DiskFull, ViewsCorrupt, ViewsUnavailable
 from chronosdb.wal.kv import after_prefix
 
 if TYPE_CHECKING:
@@ -156,6 +156,15 @@ class LevelKV:
             if stop is None:
                 self._compact(first, last)
         self.write((), [first, *batch])
+
+    def compact(self, start: bytes, stop: bytes) -> None:
+        if shutil.disk_usage(self._db.name).free < _COMPACT_MIN_FREE_BYTES:
+            raise DiskFull(f"compacting the views needs {_COMPACT_MIN_FREE_BYTES} free bytes")
+        # The first round may only move all values into one file of the deepest level. That file is
+        # rewritten when the second round's tombstones are merged into it.
+        for _ in range(2):
+            self.write((), [start, stop])
+            self._db.compact_range(start=self._prefix + start, stop=self._prefix + stop)
 
     def namespaced(self, prefix: bytes) -> LevelKV:
         part = LevelKV(self._db, owner=False, rebuilt=self.rebuilt, prefix=self._prefix + prefix)

@@ -39,6 +39,7 @@ from chronosdb.wal.repair import (
 )
 from chronosdb.wal.scrub import scrub_step
 from chronosdb.wal.segment import LOG_ID_BYTES, SegmentHeader, create_segment, file_position
+from chronosdb.wal.segment_copy import SegmentCopy
 from chronosdb.wal.segment_writer import SegmentWriter
 from chronosdb.wal.sidecar import write_sidecar
 from chronosdb.wal.truncation import (
@@ -383,6 +384,47 @@ class Log(ReadableLog):
         index = SparseIndex(start.lsn, self.options.index_interval_bytes)
         cuts = self._reader.view.cuts + 1
         self._resume_with(segment, View((Segment(start, index),), start, cuts))
+
+    def copy_segment(self, base_lsn: int) -> SegmentCopy:
+        """Begin a copy of the segment at `base_lsn`, for `install`. Seal it first if it is open.
+
+        Other calls may write to the log while the copy is filled.
+
+        Raises:
+            OutOfRange: no segment begins there.
+            DiskFull: the copy would not fit.
+            LogFailed: the disk failed, now or earlier.
+            OSError: the copy cannot be created.
+        """
+        writer = self._writer()
+        segment = next((one for one in self.segments() if one.start.lsn == base_lsn), None)
+        if segment is None or not segment.nbytes:
+            raise OutOfRange(f"the segment at lsn {base_lsn} has just been dropped")
+        if self.spendable(emergency=False) < segment.nbytes:
+            raise DiskFull(f"no space to copy a segment of {segment.nbytes} bytes: free disk space")
+        if base_lsn == writer.base_lsn:
+            with self._fail_stop.watch():
+                self._roll(writer)
+        return SegmentCopy(self.disk, self.directory, segment, self._reader.view.cuts)
+
+    def install(self, copy: SegmentCopy) -> None:
+        """Replace a segment with its finished copy, atomically and durably.
+
+        Files that were deleted from the directory before cannot outlive the old segment. A
+        concurrent read gets the old records or the new ones.
+
+        Raises:
+            OutOfRange: the segment was truncated or dropped meanwhile; nothing changed.
+            LogFailed: the disk failed, now or earlier.
+        """
+        self._writer()
+        if copy.cuts != self._reader.view.cuts or copy.segment not in self.segments():
+            raise OutOfRange(f"the segment at lsn {copy.segment.start.lsn} has just changed")
+        with self._fail_stop.watch():
+            self.disk.fsync_dir(self.directory)
+            self.disk.rename(copy.path, copy.target)
+            self.disk.fsync_dir(self.directory)
+        self._reader.close_files()
 
     def scrub(self, lsn: int, stop_lsn: int) -> int:
         """Verify a few records from `lsn` on, bypassing the page cache; return the next LSN.

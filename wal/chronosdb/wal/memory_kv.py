@@ -49,6 +49,9 @@ class MemoryKV:
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
         self.write((), self.keys(start, stop))
 
+    def compact(self, start: bytes, stop: bytes) -> None:
+        """Do nothing: this store keeps no earlier values."""
+
     def namespaced(self, prefix: bytes) -> _Namespace:
         return _Namespace(self, prefix)
 
@@ -98,6 +101,9 @@ class _Namespace:
 
     def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
         self._store.delete_range(self._prefix + start, self._stop(stop))
+
+    def compact(self, start: bytes, stop: bytes) -> None:
+        """Do nothing: this store keeps no earlier values."""
 
     def namespaced(self, prefix: bytes) -> _Namespace:
         return _Namespace(self._store, self._prefix + prefix)

@@ -32,6 +32,7 @@ _BUILT_IN: Final = (
     EntryPoint("replay", f"{_PACKAGE}.replay:replay", _PLUGINS),
     EntryPoint("get", f"{_PACKAGE}.get:get", _PLUGINS),
     EntryPoint("pending", f"{_PACKAGE}.pending:pending", _PLUGINS),
+    EntryPoint("erase", f"{_PACKAGE}.erase:erase", _PLUGINS),
     EntryPoint("group", f"{_PACKAGE}.group:group", _PLUGINS),
     EntryPoint("dlq", f"{_PACKAGE}.dlq:dlq", _PLUGINS),
     EntryPoint("schedule", f"{_PACKAGE}.schedule:schedule", _PLUGINS),

@@ -208,6 +208,8 @@ class SyncClient(SyncWrapper[Client]):
     update_group = blocking(Client.update_group)
     group_events = streaming(Client.group_events)
     retry_now = blocking(Client.retry_now)
+    erase = blocking(Client.erase)
+    erasure_status = blocking(Client.erasure_status)
     reset_group = blocking(Client.reset_group)
     delete_group = blocking(Client.delete_group)
 

@@ -25,6 +25,7 @@ from chronosdb.wire.messages.cluster import *
 from chronosdb.wire.messages.connection import *
 from chronosdb.wire.messages.consuming import *
 from chronosdb.wire.messages.dead_letters import *
+from chronosdb.wire.messages.erasure import *
 from chronosdb.wire.messages.events import *
 from chronosdb.wire.messages.groups import *
 from chronosdb.wire.messages.pending import *

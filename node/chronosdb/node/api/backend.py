@@ -16,6 +16,7 @@ from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import ControlAdmin
 from chronosdb.node.groups.dead_letters import DeadLetters
+from chronosdb.node.groups.erasure import Eraser
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pull_server import PullServer
@@ -56,6 +57,7 @@ class Backend:
     letters: DeadLetters
     stories: Stories
     withdrawer: Withdrawer
+    eraser: Eraser
     puller: Puller
     pull_server: PullServer
     schedules: Schedules

@@ -72,7 +72,7 @@ class FiredLog:
             end - position <= _TAIL
             and (due := partition.events.cached.fired([(position, end)])).size
         ):
-            slices = partition.dispatcher.in_memory(due)
+            slices = partition.events.shown(due.offsets, partition.dispatcher.in_memory(due))
         if not slices:
             try:
                 due, pages = await partition.events.at_positions(

@@ -26,6 +26,7 @@ from chronosdb.node.api.base_session import Sink
 from chronosdb.node.api.operations import pending, stories
 from chronosdb.node.api.operations.accounts import AccountOperations
 from chronosdb.node.api.operations.cluster import ClusterOperations
+from chronosdb.node.api.operations.erasure import ErasureOperations
 from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
 from chronosdb.node.api.operations.kafka_groups import KafkaGroupOperations
@@ -48,6 +49,7 @@ class Session(
     EventOperations,
     PendingOperations,
     StoryOperations,
+    ErasureOperations,
     SubscriptionOperations,
     TransactionOperations,
     ReplayOperations,

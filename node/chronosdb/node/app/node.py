@@ -46,6 +46,7 @@ from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import ControlAdmin
 from chronosdb.node.groups.dead_letters import DeadLetters
+from chronosdb.node.groups.erasure import Eraser
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.offsets import OffsetStore
 from chronosdb.node.groups.pull_server import PullServer
@@ -373,6 +374,7 @@ class Node:
             DeadLetters(broker, consumers, metadata),
             Stories(broker, consumers, env.clock),
             Withdrawer(broker, consumers),
+            Eraser(broker, fanout),
             Puller(broker, metadata, fanout, env.random),
             PullServer(broker, consumers, fanout),
             schedules,
@@ -469,6 +471,7 @@ def _partition_defaults(config: Config) -> PartitionDefaults:
             tick_ms=config.tick_ms,
             checkpoint_bytes=config.checkpoint_bytes,
             checkpoint_interval_ms=config.checkpoint_interval_ms,
+            erasure_delay_ms=config.erasure_delay_ms,
             dedup_window_ms=config.dedup_window_ms,
             max_delay_ms=config.max_delay_ms,
             max_pending=config.max_pending,

@@ -28,6 +28,7 @@ from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
 from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.future import await_callback
@@ -233,7 +234,7 @@ def _log(source: Partition, letter: DeadLetter, name: str) -> None:
 async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row | None]:
     """Build the events to publish to the dead-letter topic, for as many `letters` as fit a batch.
 
-    The result holds None in place of an event that a consumer has acked in the meantime.
+    The result holds None in place of an event that was acked or erased in the meantime.
 
     Raises:
         ChronosError: the first event cannot be read.
@@ -248,7 +249,10 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     except WalError as error:  # In a cluster, repair makes a later attempt succeed.
         raise errors.from_log_error(error) from None
     events = ((page.batch, i) for page in pages for i in range(page.batch.count))
-    found = zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False)
+    found = list(zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False))
+    for (letter, _, offset, _), run in zip(found, runs, strict=False):
+        if offset in source.state.erasures.offsets and wants(letter):
+            source.dispatcher.purge(letter.group, [run], SettleReason.PURGED, lambda _error: None)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None
         for letter, event, offset, due_ms in found

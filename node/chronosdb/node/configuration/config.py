@@ -297,6 +297,13 @@ class Config:
         low="64KiB",
         high="64GiB",
     )
+    erasure_delay_ms: int = setting(
+        "1h",
+        DURATION,
+        "Time after which a replica removes erased events from its files. Erasures within this time "
+        "share one rewrite of each segment. Readers lose the events at once.",
+        high="30d",
+    )
     checkpoint_interval_ms: int = setting(
         "30s", DURATION, "Maximum time between checkpoints.", low="100ms", high="1d"
     )

@@ -135,7 +135,8 @@ class Stories:
         for n, (page, i) in enumerate(events if group in leader.state.groups else ()):
             marks = leader.state.outcomes.marks(positions[n], positions[n] + 1)
             outcome = reader.outcome(group, positions[n], page.batch.expires(i), marks)
-            if outcome.state in ((request.state,) if request.state else ("running", "retrying")):
+            states = (request.state,) if request.state else ("running", "retrying")
+            if outcome.state in states and due.offsets.item(n) not in leader.state.erasures.offsets:
                 rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))
                 told.append((outcome, failure_lsns(group, marks)[-1:]))
                 columns.extend((positions[n], due.offsets.item(n), page.published_at(i)))

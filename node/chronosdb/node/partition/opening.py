@@ -71,6 +71,11 @@ class OpenPartition:
     #: Held for every change to the log, in any role.
     log_lock: trio.Lock = field(default_factory=trio.Lock)
 
+    @property
+    def store(self) -> KeyValue:
+        """The partition's part of the views."""
+        return self.views.namespaced(self.identity.log_id)
+
     def open_replica(self, committed_lsn: int | None) -> OpenReplica:
         """Open the log, apply it up to `committed_lsn` and read its epochs. Does blocking I/O.
 
@@ -80,7 +85,7 @@ class OpenPartition:
             LogCorrupt: durable bytes are corrupt; nothing was changed.
             CorruptRecord: an older record needed for recovery is corrupt.
         """
-        identity, store = self.identity, self.views.namespaced(self.identity.log_id)
+        identity, store = self.identity, self.store
         if not self.env.disk.exists(self.directory):
             self.loop.void(self.directory)
             if committed_lsn is not None:

@@ -11,7 +11,6 @@ import trio
 
 from chronosdb.node.partition.dispatcher import DeadLetter, Dispatcher
 from chronosdb.node.partition.history import History
-from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
@@ -19,6 +18,7 @@ from chronosdb.node.partition.relay_gate import RelayGate
 from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.node.partition.stored.relay_records import Numbered, Serial
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer, RetentionLimits
+from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.withdrawal import Withdrawals
@@ -93,7 +93,6 @@ class Partition:
         self.state = state
         name = f"{identity.topic}/{identity.partition}"
         self.events = Fetcher(env.threads, identity.log_id, state, reads)
-        self._indexer = Indexer(env.threads, state.index, reads.indexers, name)
         self._log = log
         self.log_lock = log_lock
         self._replication = replication
@@ -130,6 +129,16 @@ class Partition:
         )
         self.committer.on_fired = self.dispatcher.wake
         self.withdrawals = Withdrawals(env.clock, state, self.committer, self.dispatcher)
+        self._indexer = upkeep(
+            env,
+            state,
+            reads,
+            loop=loop,
+            lock=log_lock,
+            save=self.committer.save_views,
+            options=options,
+            name=name,
+        )
         self.trimmer = LogTrimmer(
             env.threads,
             log,
@@ -346,9 +355,9 @@ class Partition:
         return History(self._log, self.events, self.committer, self.state)
 
     def find(self, message_id: bytes) -> Found | None:
-        """Look up the event with this id, inside the dedup window."""
+        """Look up the event with this id, inside the dedup window. An erased one is not found."""
         known = self.state.dedup.find([message_id])
-        if known is None or known[0] is None:
+        if known is None or known[0] is None or known[0] in self.state.erasures.offsets:
             return None
         offset = known[0]
         return Found(

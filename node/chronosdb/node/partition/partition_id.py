@@ -28,6 +28,11 @@ class PartitionId:
         return self.topic_id.to_bytes(12, "big") + self.partition.to_bytes(4, "big")
 
     @classmethod
+    def of_log_id(cls, log_id: bytes) -> PartitionId:
+        """Parse the start of `log_id`, leaving the topic name empty."""
+        return cls("", int.from_bytes(log_id[:12], "big"), int.from_bytes(log_id[12:16], "big"))
+
+    @classmethod
     def of_directory(cls, name: str) -> PartitionId | None:
         """Parse a directory name, leaving the topic name empty. Return None if it is invalid."""
         match = _DIRECTORY.fullmatch(name)

@@ -13,12 +13,15 @@ from math import inf
 from typing import Final
 
 import numpy as np
+import trio
 
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.reading.key_search import FOUND_MAX
 from chronosdb.node.partition.stored.carry import Bools
 from chronosdb.node.partition.stored.due import Due, Int64s, joined
 from chronosdb.node.partition.stored.page import Page as EventPage
 from chronosdb.node.partition.views.slices import PARTS_MAX
+from chronosdb.node.partition.views.timers import Timers
 from chronosdb.node.runtime.future import await_callback
 
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
@@ -56,7 +59,9 @@ async def page(
     start_ms = wanted.start_ms if after is None else max(wanted.start_ms, after[0])
     found: list[Due] = []
     missing = limit + 1
-    scan = _Scan(partition, start_ms, wanted.end_ms, max(_STEP, 2 * limit))
+    scan = await _KeyScan.of(partition, wanted, after, missing) or _Scan(
+        partition, start_ms, wanted.end_ms, max(_STEP, 2 * limit)
+    )
     while missing > 0 and (due := await scan.next()) is not None:
         rows = await _with_key(partition, due if after is None else _after(due, after), wanted.key)
         found.append(Due(rows.due_ms[:missing], rows.offsets[:missing]))
@@ -71,7 +76,9 @@ async def page(
 async def count(partition: Partition, wanted: Range) -> int:
     """Count the pending events that match a filter."""
     total = 0
-    scan = _Scan(partition, wanted.start_ms, wanted.end_ms, _STEP_MAX)
+    scan = await _KeyScan.of(partition, wanted, None, _STEP_MAX) or _Scan(
+        partition, wanted.start_ms, wanted.end_ms, _STEP_MAX
+    )
     while (due := await scan.next()) is not None:
         total += (await _with_key(partition, due, wanted.key)).size
     return total
@@ -115,6 +122,57 @@ class _Scan:
         self._next_ms, self._step = portion.end_ms, min(2 * self._step, _STEP_MAX)
         self._parts_max = PARTS_MAX
         return state.timers.listed(view, portion)
+
+
+class _KeyScan:
+    """Lists in order the pending events of a time range that the key index names."""
+
+    def __init__(self, partition: Partition, rows: Due, step: int) -> None:
+        self._timers = partition.state.timers
+        self._rows = rows
+        self._step = step
+
+    @classmethod
+    async def of(
+        cls, partition: Partition, wanted: Range, after: tuple[int, int] | None, step: int
+    ) -> _KeyScan | None:
+        """Search the index. Return None if it cannot help, so that the timers must be scanned."""
+        found = None if wanted.key is None else await partition.events.with_key(wanted.key)
+        if found is None or found.size == FOUND_MAX:
+            return None
+        timers, parts = partition.state.timers, []
+        for at in range(0, found.size, _STEP_MAX):
+            if at:
+                await trio.lowlevel.checkpoint()
+            due = _current(timers, Due(*(column[at : at + _STEP_MAX] for column in found)))
+            due = due.where((wanted.start_ms <= due.due_ms) & (due.due_ms < wanted.end_ms))
+            parts.append(due if after is None else _after(due, after))
+        rows = joined(parts)
+        is_long = rows.size > _STEP_MAX
+        rows = await partition.events.in_thread(rows.ordered) if is_long else rows.ordered()
+        return cls(partition, rows, step)
+
+    async def next(self) -> Due | None:
+        """Return the next events that are still pending, or None after the last."""
+        if not self._rows.size:
+            return None
+        some = Due(*(column[: self._step] for column in self._rows))
+        self._rows = Due(*(column[self._step :] for column in self._rows))
+        return _pending(self._timers, some)
+
+
+def _pending(timers: Timers, due: Due) -> Due:
+    mask = timers.pending.filter(due.offsets) if due.size else None
+    return due if mask is None else due.where(mask)
+
+
+def _current(timers: Timers, published: Due) -> Due:
+    """Return those of the events that are pending, with their present due times."""
+    due_ms, offsets = _pending(timers, published)
+    if timers.moved:
+        moved = map(timers.moved.get, offsets.tolist(), due_ms.tolist())
+        due_ms = np.fromiter(moved, np.int64, len(offsets))
+    return Due(due_ms, offsets)
 
 
 async def _with_key(partition: Partition, due: Due, key: bytes | None) -> Due:

@@ -390,6 +390,64 @@ class FindLetter(m.Call[LetterFound], frozen=True, array_like=True, tag=341):
     letter_id: bytes
 
 
+class KeyErased(Message, frozen=True, array_like=True, tag=455):
+    """The events that an `EraseKey` erased, those that were pending, and the offset to go on at."""
+
+    events: Count
+    pending: Count
+    next: Count | None
+
+
+class EraseKey(m.Call[KeyErased], frozen=True, array_like=True, tag=454):
+    """Erase a page of a key's events in one partition, from `offset` on."""
+
+    level = 2
+
+    topic: Name
+    partition: PartitionId
+    key: m.Key
+    offset: Count
+    dry_run: bool
+
+
+class EraseCopies(m.Call[m.Done], frozen=True, array_like=True, tag=456):
+    """Erase a key's effects from the transactions that a partition has relayed."""
+
+    level = 2
+
+    topic: Name
+    partition: PartitionId
+    digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
+
+
+class ErasuresLocated(Message, frozen=True, array_like=True, tag=458):
+    """The end of a partition's last ERASE record, and the topic id and number of each source."""
+
+    end_lsn: Count
+    sources: list[tuple[Count, PartitionId]]
+
+
+class LocateErasures(m.Call[ErasuresLocated], frozen=True, array_like=True, tag=457):
+    """Ask a partition for its last erasure, and for the partitions that relayed effects to it."""
+
+    level = 2
+
+    topic: Name
+    partition: PartitionId
+
+
+class ReportRemoval(Message, frozen=True, array_like=True, tag=459):
+    """Ask a node how far its replicas of these partitions have removed erased bytes."""
+
+    partitions: list[tuple[Name, PartitionId]]
+
+
+class Removal(Message, frozen=True, array_like=True, tag=460):
+    """For each replica, the end of its last finished ERASE record; None if it is not open."""
+
+    lsns: list[Count | None]
+
+
 class BeginGroup(Message, frozen=True, array_like=True, tag=370):
     """Create a group where it is missing, in the partitions that the receiving node leads."""
 
@@ -437,6 +495,7 @@ _ROUTED: Final = (
     *(kind for kind in get_args(m.ClientMessage) if issubclass(kind, m.PartitionRequest)),
     AskQuota,
     CheckRuns,
+    *(EraseKey, EraseCopies, LocateErasures),
     FindLetter,
     ListLastLetters,
     *(PublishOccurrence, ForwardPublish, ForwardTransact, RelayEffects, RetryLetters),
@@ -456,6 +515,7 @@ _NodeRequest: TypeAlias = (
     | ResetCursors
     | EndGroup
     | BeginGroup  # Needs feature level 2.
+    | ReportRemoval  # Needs feature level 2.
     | FindEvents
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
@@ -477,6 +537,7 @@ _NodeResponse: TypeAlias = (
     | GroupLocked
     | GroupEnded
     | GroupBegun
+    | Removal
     | EventsFound
     | NodeReading
     | StatelessResponse

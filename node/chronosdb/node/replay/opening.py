@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.history import History
+from chronosdb.node.replay.key_scan import KeyScan
 from chronosdb.node.replay.scans import UNBOUNDED, FireScan, PublishScan, Scan, Span
 from chronosdb.node.replay.schedule_scan import ScheduleScan
 from chronosdb.wire import messages as m
@@ -54,13 +55,19 @@ def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan
         MIN_TIME_MS if request.start is None else request.start,
         UNBOUNDED if request.end is None else request.end,
     )
-    if request.by == "scheduled":
-        return ScheduleScan(history, place.until, span, after=(place.at, place.offset))
     stop = UNBOUNDED if place.until == NO_CUT else place.until
     if request.by == "offset":
         stop, span = min(stop, span.end_ms), Span(MIN_TIME_MS, UNBOUNDED)
-    scan = FireScan if request.by == "fired" else PublishScan
-    return scan(history, place.at, stop, span, follows=request.follow)
+
+    def of_log(start: m.ReplayPlace) -> Scan:
+        if request.by == "scheduled":
+            return ScheduleScan(history, start.until, span, after=(start.at, start.offset))
+        scan = FireScan if request.by == "fired" else PublishScan
+        return scan(history, start.at, stop, span, follows=request.follow)
+
+    if request.key is None:
+        return of_log(place)
+    return KeyScan(history, request, place, (stop, span), of_log)
 
 
 def deleted_error(history: History, name: str) -> NotFound:

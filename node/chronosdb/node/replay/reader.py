@@ -7,8 +7,10 @@ from typing import NamedTuple
 
 import numpy as np
 
-from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
+from chronosdb.node.partition.history import History
+from chronosdb.node.partition.reading.fetcher import READ_BYTES
 from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.erased import rows_among
 from chronosdb.node.partition.stored.page import COUNT_BYTES, Page, fitting
 
 
@@ -21,10 +23,11 @@ class Selection(NamedTuple):
 
 
 class ReplayReader:
-    """Reads pages of one partition's events, optionally filtered by `key`."""
+    """Reads pages of one partition's events, optionally filtered by `key`. It skips erased ones."""
 
-    def __init__(self, events: Fetcher, key: bytes | None) -> None:
-        self._events = events
+    def __init__(self, history: History, key: bytes | None) -> None:
+        self._events = events = history.events
+        self._erasures = history.state.erasures
         #: A replay has its own reader, so that it does not evict records that deliveries need.
         self._reader = events.reader()
         self._key = key
@@ -47,6 +50,18 @@ class ReplayReader:
             OutOfRange: an event is not stored any more.
             CorruptRecord: an event is corrupt.
         """
+        while (found := await self._next_page(max_bytes)) is not None:
+            chosen, events = found
+            erased = self._erasures.offsets and rows_among(
+                self._erasures.offsets, self._offsets[chosen]
+            )
+            if not erased:
+                return found
+            if rows := sorted(set(range(len(chosen))) - set(erased)):
+                return Selection(chosen[rows], events.select(rows))
+        return None
+
+    async def _next_page(self, max_bytes: int) -> Selection | None:
         while not self._ready:
             if self._next == len(self._offsets):
                 return None
@@ -66,5 +81,4 @@ class ReplayReader:
             if self._key is None:
                 self._ready.append(Selection(chosen, page))
             elif rows := page.with_key(self._key):
-                matching = Page(page.batch.select(rows), page.published_ms[rows])
-                self._ready.append(Selection(chosen[rows], matching))
+                self._ready.append(Selection(chosen[rows], page.select(rows)))

@@ -39,8 +39,8 @@ class Rows(NamedTuple):
     offsets: Int64s
     #: Each event's latest due time; None to use the published due times.
     due_ms: Int64s | None = None
-    #: The first of the events' consecutive positions; None if the scan has no positions.
-    first_position: int | None = None
+    #: None if the scan has no positions.
+    positions: Int64s | None = None
     #: Each event's fire time, if the scan has positions.
     fired_ms: Int64s | None = None
 
@@ -150,4 +150,4 @@ class FireScan(_RangeScan):
             if not dues:
                 raise
         due_ms, offsets = joined(dues)
-        return Rows(offsets, due_ms, start, np.concatenate(times))
+        return Rows(offsets, due_ms, np.arange(start, self._at), np.concatenate(times))

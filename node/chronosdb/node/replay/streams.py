@@ -181,7 +181,7 @@ class _LeaderStream(_Stream):
 
     @override
     async def _send_all(self) -> None:
-        reader = ReplayReader(self._history.events, self._request.key)
+        reader = ReplayReader(self._history, self._request.key)
         unfollow = self._history.follow(self.wake) if self._request.follow else None
         try:
             while (rows := await self._scan.next()) is not None:
@@ -229,7 +229,7 @@ class _FollowerStream(_Stream):
         # Due-time order covers the whole log, and replicas delete old segments independently.
         if request.by == "scheduled" and history.log.start_lsn != request.committed.start_lsn:
             raise self._unavailable("retains other records than the leader")
-        reader = ReplayReader(history.events, request.key)
+        reader = ReplayReader(history, request.key)
         try:
             place = first_place(history, request, self._reads.identity.topic_id)
             scan = scan_from(history, request, place)
@@ -261,8 +261,8 @@ def _frame(stream: int, history: History, rows: Rows, page: Selection) -> m.Repl
     else:
         batch = batch.with_due(rows.due_ms[chosen].tobytes())
     positions = fired = b""
-    if rows.first_position is not None and rows.fired_ms is not None:
-        positions = (rows.first_position + chosen).tobytes()
+    if rows.positions is not None and rows.fired_ms is not None:
+        positions = rows.positions[chosen].tobytes()
         fired = rows.fired_ms[chosen].tobytes()
     return m.Replayed(
         stream,

@@ -16,10 +16,10 @@ import trio
 
 from chronosdb.node.integrity.quarantine import save_tail
 from chronosdb.node.integrity.watermarks import LogWatermarks
-from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.trimming.prefix import ObsoleteEntries, find_obsolete_entries
+from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.follower_reads import FollowerReads
@@ -83,7 +83,16 @@ class Follower:
             timings=plan.counters.disk.checkpoint_s,
             name=name,
         )
-        self._indexer = Indexer(self._env.threads, opened.state.index, plan.reads.indexers, name)
+        self._indexer = upkeep(
+            self._env,
+            opened.state,
+            plan.reads,
+            loop=plan.loop,
+            lock=lock,
+            save=self._checkpointer.save,
+            options=plan.options,
+            name=name,
+        )
         self._checkpointer.before = self._sweep_views
         #: Guards changes to the log.
         self._lock = lock

@@ -37,6 +37,7 @@ class FollowerReads:
         self.identity = plan.identity
         self._plan = plan
         self._opened = opened
+        self.state = opened.state
         self._log_lock = log_lock
         self._waiting = trio.lowlevel.ParkingLot()
 

@@ -21,6 +21,7 @@ import trio
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views.epochs import Extent, common_prefix_end
+from chronosdb.node.partition.views.erasures import forget_removal
 from chronosdb.node.partition.views.state import durable_lsn
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.node.replication.follower import CommittedLost, Follower, first_corrupt_lsn
@@ -281,6 +282,7 @@ async def repair_closed(
         if not log.recovery.corruption and await run(_was_transient, log, corruption):
             return True
         mine = await run(extent_around, log, lsn)
+        await run(forget_removal, plan.store)  # The copy may hold erased bytes.
         return await repairer.repair(plan.identity, replicas, log, mine, lsn=lsn, lock=lock)
     except (CorruptRecord, OutOfRange, OSError):  # the preceding record is unreadable too
         return False

@@ -22,6 +22,7 @@ from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.views.epochs import Extent
+from chronosdb.node.partition.views.erasures import forget_removal
 from chronosdb.node.replication.assignment import Assignment, Propose
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.follower import CommittedLost, Follower, first_corrupt_lsn
@@ -523,7 +524,7 @@ class Replica:
         log = opened.log
         mine = Extent(log.start_lsn, log.end_lsn, opened.epochs.epoch_starts)
         try:
-            return await self._context.repairer.repair(
+            is_intact = await self._context.repairer.repair(
                 self.identity, self.assignment.replicas, log, mine, lsn=lsn, lock=self._lock
             )
         except UnreadableTail as error:
@@ -534,6 +535,12 @@ class Replica:
                 self._fault = error
                 self._change()
             return False
+        if is_intact and opened.state.erasures.end_lsn:
+            # The other replica may not have removed the erased bytes yet.
+            opened.state.erasures.redo()
+            await self._context.threads.run(forget_removal, self._plan.store)
+            opened.state.index.on_change()
+        return is_intact
 
     async def _try_quarantine(self, why: Exception) -> bool:
         """Quarantine the log if it can be copied again from the leader; return True if done."""

@@ -1,4 +1,4 @@
-"""The indexer: the background task that keeps a replica's event index up to date.
+"""The indexer: the background task that keeps a replica's event index up to date, and runs its chores.
 
 Followers run it too, so that a new leader starts with a complete index. It never fails the partition,
 and it gives disk space back before the logs run out of it.
@@ -7,10 +7,10 @@ and it gives disk space back before the logs run out of it.
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from itertools import islice
 from math import inf
-from typing import Final
+from typing import Final, Protocol
 
 import trio
 
@@ -51,10 +51,28 @@ class Indexers:
         return sum(index.nbytes for index in self.indexes)
 
 
+class Chore(Protocol):
+    """Other background work on a replica's files, which must not overlap with an index build."""
+
+    def due_s(self) -> float:
+        """Return when `run` has work, on trio's clock. `EventIndex.on_change` has it asked again."""
+
+    async def run(self, building: trio.Lock) -> None:
+        """Do the work, and hold `building` for the part that needs much memory or disk space."""
+
+
 class Indexer:
     """Builds and deletes the index files of one replica."""
 
-    def __init__(self, threads: Threads, index: EventIndex, shared: Indexers, name: str) -> None:
+    def __init__(
+        self,
+        threads: Threads,
+        index: EventIndex,
+        shared: Indexers,
+        name: str,
+        chores: Sequence[Chore] = (),
+    ) -> None:
+        self._chores = chores
         self._threads = threads
         self._index = index
         self._shared = shared
@@ -72,12 +90,20 @@ class Indexer:
             if next(index.plans(tail=True), None):
                 self._wake.set()
             while True:
-                with trio.move_on_at(min(self._retry_s.values(), default=inf)):
+                times_s = [*self._retry_s.values(), *(chore.due_s() for chore in self._chores)]
+                with trio.move_on_at(min(times_s, default=inf)):
                     await self._wake.wait()
                 await self._delete(index, index.remove_unusable())
-                await self._catch_up(tail=await self._wait_for_quiet())
+                tail = await self._wait_for_quiet()
+                await self._run_chores()
+                await self._catch_up(tail=tail)
         finally:
             self._shared.indexes.remove(index)
+
+    async def _run_chores(self) -> None:
+        for chore in self._chores:
+            if chore.due_s() <= trio.current_time():
+                await chore.run(self._shared.building)
 
     async def _wait_for_quiet(self) -> bool:
         """Wait, for a limited time, until writes pause or a reader needs a missing index file.
@@ -106,6 +132,7 @@ class Indexer:
             async with self._shared.building:
                 if not await self._try_to_build(plan):
                     self._retry_s[plan.new_lsn] = now_s + _RETRY_S
+            await self._run_chores()  # This loop need not end while events keep coming.
             if index.files and index.files[-1].header.stop_lsn >= goal_lsn:
                 tail = False
         index.missed = False

@@ -10,8 +10,10 @@ import numpy as np
 import trio
 
 from chronosdb.node.partition.index.lookup import Lookup
+from chronosdb.node.partition.reading.key_search import find_key
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.due import Due, Int64s
+from chronosdb.node.partition.stored.erased import hide_in_pages, hide_in_slices
 from chronosdb.node.partition.stored.firing import Firing, search
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, Slice
@@ -26,7 +28,7 @@ READ_BYTES: Final = 4 * 1024 * 1024
 
 
 class Fetcher:
-    """Reads one partition's events.
+    """Reads one partition's events. Only `cached` and `reader` give the contents of erased ones.
 
     The async methods raise OutOfRange if the first event is not stored, CorruptRecord if it is
     corrupt, and LogClosed after the partition has stopped.
@@ -86,7 +88,7 @@ class Fetcher:
         pages = await self.in_thread(read)
         if reader is None:
             self._keep(used)
-        return pages
+        return self._shown(offsets, pages)
 
     async def at_positions(
         self, runs: Iterable[Run], nbytes: int, *, skip_lost: bool = False
@@ -98,13 +100,22 @@ class Fetcher:
             due = reader.fired(runs, max(1, nbytes // self.event_bytes))
             return due, self._lookup.read(reader, due.offsets, nbytes)
 
-        found = await self.in_thread(read)
+        due, pages = await self.in_thread(read)
         self._keep(reader)
-        return found
+        return due, self._shown(due.offsets, pages)
+
+    def shown(self, offsets: Int64s, slices: list[Slice]) -> list[Slice]:
+        """Hide what was erased from the events at `offsets`, which were found in memory."""
+        erased = self._state.erasures.offsets
+        return hide_in_slices(erased, offsets, slices) if erased else slices
+
+    def _shown(self, offsets: Int64s, pages: list[Page]) -> list[Page]:
+        erased = self._state.erasures.offsets
+        return hide_in_pages(erased, offsets, pages) if erased else pages
 
     async def one(self, offset: int) -> Slice:
         """Read one event."""
-        if (cached := self.cached.event(offset)) is not None:
+        if offset not in self._state.erasures.offsets and (cached := self.cached.event(offset)):
             return cached
         [page] = await self.pages(np.array([offset], np.int64))
         return Slice(page, 0, 1)
@@ -133,6 +144,14 @@ class Fetcher:
                 visitor(at, page)
                 at += page.batch.count
                 await trio.lowlevel.checkpoint()
+
+    async def with_key(self, key: bytes, first_offset: int = 0) -> Due | None:
+        """List the events from `first_offset` on that may have `key`; None until it is indexed.
+
+        The result has at most `FOUND_MAX` offsets, in order, with the due times that the events were
+        published with. It includes deleted events, and now and then one with another key.
+        """
+        return await find_key(self._state, self.in_thread, key, first_offset)
 
     def _keep(self, reader: EventReader) -> None:
         """Cache the log records that `reader` read last, since the next read often needs them."""

@@ -83,7 +83,7 @@ class GroupReader:
         if found is not None:
             if not scattered and (buffer.pages or len(found.slices) > _SCATTERED):
                 self._read_ahead(end)
-            return found
+            return Loaded(found.due, self._fetcher.shown(found.due.offsets, found.slices))
         failure, self._failure = self._failure, None
         if failure is not None and failure[0] == first.start:
             raise failure[1]

@@ -116,6 +116,10 @@ class Load:
         """The size of the CARRY record's body, in bytes."""
         return len(self._head) + 9 * len(self.offsets) + len(self._batch)
 
+    def blank(self, rows: Sequence[int]) -> None:
+        """Remove the contents of some events, which were erased."""
+        self._batch = EventBatch(self._batch).blanked(rows)
+
     def draft(
         self, due_ms: Int64s, pending: Bools, ts_ms: int, epoch: int, cancelled: Bools | None = None
     ) -> Draft:

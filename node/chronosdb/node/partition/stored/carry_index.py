@@ -80,18 +80,21 @@ class CarryIndex:
 
     def find(self, offset: int) -> int | None:
         """Return the LSN of a CARRY record that holds `offset`, or None if there is none."""
+        return next(self.find_all(offset), None)
+
+    def find_all(self, offset: int) -> Iterator[int]:
+        """Yield the LSNs of all CARRY records that hold `offset`."""
         start_lsn = self._log.start_lsn
         for spans in (*reversed(self._fresh), *reversed(self._writing)):
-            if spans.hold(offset):
-                return spans.lsn if spans.lsn >= start_lsn else None
+            if spans.lsn >= start_lsn and spans.hold(offset):
+                yield spans.lsn
         # No run has more than EVENTS_MAX events.
         rows = self._store.scan(_KEY.pack(offset, 0), _KEY.pack(offset + EVENTS_MAX, 0))
         for key, value in rows:
             _, lsn = _KEY.unpack(key)
             [start] = _VALUE.unpack(value)
             if lsn >= start_lsn and start <= offset:
-                return int(lsn)
-        return None
+                yield lsn
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
         """Return the unsaved index entries as key-value pairs, for a checkpoint to store.

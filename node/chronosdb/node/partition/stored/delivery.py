@@ -30,7 +30,7 @@ class Loaded(NamedTuple):
 
     #: The offsets and due times of at least these events.
     due: Due
-    slices: Sequence[Slice]
+    slices: list[Slice]
 
 
 class Delivery(NamedTuple):

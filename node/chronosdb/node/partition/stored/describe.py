@@ -73,6 +73,15 @@ def _describe_control(record: Record) -> dict[str, Any] | None:
 
 def _describe_outcome(record: Record) -> dict[str, Any] | None:
     match record.kind:
+        case Kind.ERASE:
+            erasure = records.read_erasure(record)
+            offsets = memoryview(erasure.offsets).cast("q").tolist()
+            return {
+                "kind": "erase",
+                **asdict(erasure),
+                "offsets": offsets,
+                "copies": erasure.copies.hex(),
+            }
         case Kind.WITHDRAW:
             return {"kind": "withdraw", "runs": records.unpack_runs(record.body)}
         case Kind.FAILURE:

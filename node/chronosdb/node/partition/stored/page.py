@@ -39,6 +39,10 @@ class Page(NamedTuple):
         builder.add(self.batch, start, stop)
         return Page(EventBatch(builder.build()), self.published_ms[start:stop])
 
+    def select(self, rows: list[int]) -> Page:
+        """Return the events with these indices."""
+        return Page(self.batch.select(rows), self.published_ms[rows])
+
     def with_key(self, key: bytes) -> list[int]:
         """Return the indices of the events that have `key`."""
         candidates = np.flatnonzero(np.frombuffer(self.batch.key_len, np.uint16) == len(key))

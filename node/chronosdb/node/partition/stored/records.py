@@ -22,6 +22,7 @@ RECEIVED 16   the last effects applied from other partitions
 RELAYED  17   the last effects that another partition has confirmed
 WITHDRAW 18   i64 (start, stop) position pairs: no group receives them, present or future
 FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker]
+ERASE    22   msgpack [i64 offsets, LSNs of failures, key digest], see `Erasure`
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -75,6 +76,7 @@ class Kind(IntEnum):
     RELAYED = 17
     WITHDRAW = 18
     FAILURE = 19
+    ERASE = 22
     SEAL = SEAL_KIND
 
 
@@ -120,6 +122,16 @@ class FailureNote(msgspec.Struct, frozen=True, array_like=True):
     counts: bool
     error: ErrorTrace | None
     worker: WorkerInfo | None
+
+
+class Erasure(msgspec.Struct, frozen=True, array_like=True):
+    """The body of an ERASE record: what readers must not see, and each replica must remove."""
+
+    offsets: bytes
+    #: The LSNs of those events' FAILURE records.
+    failures: list[int]
+    #: The `key_digest` of the effects to remove from earlier ENQUEUE records, or empty.
+    copies: bytes
 
 
 class Retries(msgspec.Struct, frozen=True, array_like=True):
@@ -188,6 +200,7 @@ _decode_retries = msgspec.msgpack.Decoder(Retries).decode
 _decode_group = msgspec.msgpack.Decoder(Group).decode
 _decode_groups = msgspec.msgpack.Decoder(list[GroupSnapshot]).decode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
+_decode_erasure = msgspec.msgpack.Decoder(Erasure).decode
 _decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
 #: Precedes each part of an ATOMIC record: its kind and the length of its body.
 _PART: Final = struct.Struct("<HI")
@@ -269,6 +282,11 @@ def receipt(token: bytes, result: int, ts_ms: int, epoch: int) -> Draft:
     return _draft(Kind.RECEIPT, Receipt(token, result), ts_ms, epoch)
 
 
+def erase(erasure: Erasure, ts_ms: int, epoch: int) -> Draft:
+    """Build an ERASE record."""
+    return _draft(Kind.ERASE, erasure, ts_ms, epoch)
+
+
 def atomic(drafts: Sequence[Draft]) -> Draft:
     """Combine records into one, so that a crash keeps all of them or none.
 
@@ -311,6 +329,16 @@ def parts(record: Record) -> list[Record]:
     return found[::-1]
 
 
+def with_bodies(record: Record, bodies: Sequence[bytes | None]) -> bytes:
+    """Return a record's body with other bodies for its `parts`; None keeps a part as it is."""
+    own = parts(record)
+    new = [part.body if body is None else body for part, body in zip(own, bodies, strict=True)]
+    if record.kind != Kind.ATOMIC:
+        return bytes(new[0])
+    drafts = [Draft(part.kind, 0, (body,)) for part, body in zip(own, new, strict=True)]
+    return b"".join(atomic(drafts).body)
+
+
 def flatten(scan: Iterable[Record]) -> Iterator[Record]:
     """Iterate over records, with each ATOMIC record replaced by its parts."""
     return chain.from_iterable(map(parts, scan))
@@ -324,6 +352,11 @@ def read_batch(record: Record) -> EventBatch:
 def read_receipt(record: Record) -> Receipt:
     """Decode a RECEIPT record."""
     return _decode_receipt(record.body)
+
+
+def read_erasure(record: Record) -> Erasure:
+    """Decode an ERASE record."""
+    return _decode_erasure(record.body)
 
 
 def read_due(record: Record) -> Due:

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import chain, groupby, starmap
 from operator import attrgetter
+from typing import Final
 
 import numpy as np
 
@@ -17,14 +18,19 @@ from chronosdb.node.partition.stored.expiry import ExpiryFilter
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Slice
 from chronosdb.wire import EventBatch, Row, encode_batch
-from chronosdb.wire.batch import TARGETED
+from chronosdb.wire.batch import ERASED, TARGETED
 from chronosdb.wire.letters import split_failure_info
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
+
+#: The target of an erased event. No group has this name.
+NOBODY: Final = "\0"
 
 
 def as_published(batch: EventBatch, i: int) -> tuple[str | None, Row]:
     """Return the group that event `i` targets, if any, and the event with its original id."""
     group, message_id, meta = None, batch.message_id(i), batch.meta(i)
+    if batch.flags[i] & ERASED == ERASED:
+        return NOBODY, Row(message_id, batch.due[i], batch.key(i) or b"", b"", b"")
     if batch.flags[i] & TARGETED:
         failure, meta = split_failure_info(meta)
         if failure is not None:
@@ -43,7 +49,7 @@ class GroupFilter(ExpiryFilter):
     def __init__(self, group: str, now_ms: int, clock_ms: int) -> None:
         super().__init__(now_ms, clock_ms)
         self._group = group
-        #: Input indices of the events that target another group.
+        #: Input indices of the events that target another group, or were erased.
         self.skipped: list[int] = []
 
     def pieces(self, slices: Iterable[Slice]) -> Iterator[tuple[int, Slice]]:

@@ -13,6 +13,7 @@ import numpy as np
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Bools, Load
 from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.erased import rows_among
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
@@ -46,6 +47,8 @@ class CarryProposal:
         load, timers = self._load, staging.state.timers
         pending = _among(timers.pending, load.offsets)
         cancelled = _among(timers.cancelled, load.offsets) if self._upgraded else None
+        if erased := rows_among(staging.state.erasures.offsets, load.offsets):
+            load.blank(erased)
         due_ms = load.due_ms.copy()
         if timers.moved:
             for i in np.flatnonzero(pending).tolist():

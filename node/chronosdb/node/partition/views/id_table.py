@@ -5,8 +5,6 @@ about 192 entries, which is one row, so the store handles 192 times fewer keys t
 It also selects a *line* of four words in a split block Bloom filter, and two bits in each word.
 The filter rules out about 99.85% of absent ids without a read.
 Tables are written and deleted in *pages*: up to 128 blocks, and one row with their filter lines.
-
-This is the only module that uses xxhash.
 """
 
 from __future__ import annotations

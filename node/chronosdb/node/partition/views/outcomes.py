@@ -125,8 +125,11 @@ class Outcomes:
         """Return the position at which a group began, or 0 if that one is no longer stored."""
         return self._births.get(group, (0, 0))[1]
 
-    def marks(self, start: int, stop: int) -> list[Mark]:
-        """Return the valid rows that overlap the positions `[start, stop)`, oldest first."""
+    def marks(self, start: int, stop: int, *, of_all: bool = False) -> list[Mark]:
+        """Return the valid rows that overlap the positions `[start, stop)`, oldest first.
+
+        `of_all` adds those from before a group's last reset.
+        """
         blocks = range(start // BLOCK, (stop - 1) // BLOCK + 1)
         rows = dict(self._store.scan(_row_key(start), _row_key(blocks.stop * BLOCK)))
         for block in blocks:
@@ -135,7 +138,11 @@ class Outcomes:
         for key, value in rows.items():
             (last, tag), (first, lsn) = _KEY.unpack_from(key, len(_ROWS)), _VALUE.unpack(value)
             group = key[len(_ROWS) + _KEY.size :].decode()
-            if first < stop and start <= last and lsn >= self._births.get(group, (0, 0))[0]:
+            if (
+                first < stop
+                and start <= last
+                and (of_all or lsn >= self._births.get(group, (0, 0))[0])
+            ):
                 found.append(Mark(group, first, last + 1, tag, lsn))
         return sorted(found, key=lambda mark: mark.lsn)
 

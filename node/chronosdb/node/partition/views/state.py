@@ -22,12 +22,14 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
 from chronosdb.node.partition.stored.records import GroupSnapshot, Kind
-from chronosdb.node.partition.views import checkpoint_chain
+from chronosdb.node.partition.views import checkpoint_chain, erasures
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
+from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.outcomes import Outcomes
@@ -48,6 +50,7 @@ _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
 _OUTCOMES: Final = b"outcome:"
+_KEYS: Final = b"key:"
 _EVENT_KINDS: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
 #: Looking up an enum member is slow before Python 3.12.
@@ -144,12 +147,14 @@ class PartitionState:
         self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory)
         self._dedup_memory = memory.dedup
         reserve = partial(memory.dedup.reserve, log_id)
-        self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve, self._is_stored)
+        self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve, self.is_stored)
         self.receipts = Receipts(store.namespaced(_RECEIPTS))
         self.outbox = Outbox()
         self.outcomes = Outcomes(store.namespaced(_OUTCOMES))
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.index = EventIndex(log)
+        self.erasures = erasures.Erasures(store.namespaced(erasures.PREFIX))
+        self.keys = KeyIndex(store.namespaced(_KEYS), log)
         self._dedup_expiry = DedupExpiry(log, self.receipts)
         self.groups: dict[str, GroupState] = {}
         #: Groups deleted since the last checkpoint began; the store may still have their rows.
@@ -167,6 +172,8 @@ class PartitionState:
         #: The end of the last GROUPS record. The live state of all segments that are deleted, or
         #: about to be, was rewritten before this LSN.
         self.rewritten_lsn = 0
+        #: No event was rescheduled by a record that ends after this.
+        self.moved_lsn = 0
         #: The lsn that the last checkpoint in the store has applied.
         self.saved_lsn = 0
         #: Whether `recover` had to begin with the first record.
@@ -251,6 +258,10 @@ class PartitionState:
                 self.dedup.endings.add(offsets, record)
             case Kind.MOVE:
                 self.timers.move(records.read_due(record))
+                self.moved_lsn = record.next_lsn
+            case Kind.ERASE:
+                self.erasures.apply(record)
+                self.index.on_change()
             case Kind.CARRY:
                 self._apply_carry(Carry(record))
             case Kind.RECEIPT:
@@ -284,6 +295,10 @@ class PartitionState:
         events also get their timers back, and all events their message ids.
         """
         self.carried.add(carry)
+        if any(carry.batch.key_len):
+            self.keys.note(carry.start, carry.stop)
+            if carry.batch.has_targeted and (rows := flagged(carry.batch)):
+                self.erasures.add(carry.offsets[rows])
         if not carry.pending.all():
             self._restore_ended(carry)
         offsets = carry.offsets[carry.pending]
@@ -305,7 +320,8 @@ class PartitionState:
         moved = orphans & (carry.due_ms != np.frombuffer(carry.batch.due, np.int64))
         self.timers.restore_ended(Due(carry.due_ms[moved], offsets[moved]))
 
-    def _is_stored(self, offset: int) -> bool:
+    def is_stored(self, offset: int) -> bool:
+        """Tell whether retention has kept the event at `offset`."""
         return offset >= self._log.start_offset or self.carried.find(offset) is not None
 
     def recover(self, committed_lsn: int | None = None, save_every: int = _SAVE_EVERY) -> int:
@@ -354,6 +370,11 @@ class PartitionState:
     def dedup_expired_lsn(self) -> int:
         """The LSN up to which expired message ids have been deleted or are being deleted."""
         return self._dedup_expiry.reached.lsn
+
+    def drop_old_outboxes(self) -> None:
+        """Remove from the store's files the effects that were relayed. Does blocking I/O."""
+        if self.outbox.is_used:
+            self._store.compact(_OUTBOX_KEY[:-1], _OUTBOX_KEY + b"\0")
 
     def has_excess_ids(self) -> bool:
         """Tell whether a checkpoint must free unsaved ids to keep the node within its budget."""
@@ -415,6 +436,8 @@ class PartitionState:
             _prefixed(_TIMERS, counts),
             _prefixed(_CARRIED, self.carried.begin_checkpoint()),
             _prefixed(_OUTCOMES, self.outcomes.begin_checkpoint(first)),
+            _prefixed(_KEYS, self.keys.begin_checkpoint(self.applied_lsn)),
+            _prefixed(erasures.PREFIX, self.erasures.begin_checkpoint()),
             self._saved_groups(),
             self.outbox.begin_checkpoint(_OUTBOX_KEY),
             [(_AGE_KEY, self.age.to_bytes())],
@@ -456,6 +479,11 @@ class PartitionState:
             self.dedup.endings.add(value.due.offsets, record)
         else:
             self.dedup.add(value.ids() if ids is None else ids)
+            if any(value.batch.key_len):
+                self.keys.note(self.applied_lsn, record.next_lsn)
+                # Its ERASE record may be missing, as in a backup that ends before it.
+                if value.batch.has_targeted and (rows := flagged(value.batch)):
+                    self.erasures.add(value.start + np.array(rows))
             self.timers.publish(np.frombuffer(value.batch.due, np.int64), value.start)
 
     def _load(self) -> bool:
@@ -469,7 +497,7 @@ class PartitionState:
             # The views are ahead of the log: a power cut with fsync mode `periodic`.
             return False
         checkpoint_chain.verify(self._store)
-        self.applied_lsn = self.saved_lsn = meta.applied_lsn
+        self.applied_lsn = self.saved_lsn = self.moved_lsn = meta.applied_lsn
         self.epoch = meta.epoch
         self.rewritten_lsn = meta.rewritten_lsn
         self.epochs = EpochHistory(meta.epoch_starts)
@@ -486,6 +514,8 @@ class PartitionState:
             self.outcomes.begin_at(self._log.next_position, meta.applied_lsn, self.groups)
         else:
             self.outcomes.load(meta.outcomes_from)
+        self.erasures.load()
+        self.keys.load(self.applied_lsn)
         self.dedup.load()  # Last, because `_reset` does not undo it.
         return True
 
@@ -499,6 +529,8 @@ class PartitionState:
         self.dedup.endings.clear()
         self.carried.clear()
         self.outcomes.clear()
+        self.keys.clear()
+        self.erasures.clear()
         self.groups.clear()
         self.outbox = Outbox()
         self._ended.clear()

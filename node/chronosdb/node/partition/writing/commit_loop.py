@@ -66,6 +66,8 @@ class CommitLoop:
         #: Whether the journal is to be deleted, and so must take no entries.
         self._is_cramped = False
         self._trimming = trio.Lock()
+        #: Set when the next trim to begin has ended.
+        self._trimmed = trio.Event()
         #: Blocking work on the journal, for the end of the next turn.
         self._errand: Callable[[], Awaitable[None]] | None = None
 
@@ -115,6 +117,14 @@ class CommitLoop:
             self._is_cramped = True
             self._has_entries.set()
             self._must_trim.set()
+
+    async def wait_for_trim(self) -> None:
+        """Have the journal's present entries deleted, and wait until they are."""
+        if self._journal is not None and self._journal.nbytes:
+            trimmed = self._trimmed
+            self._has_entries.set()
+            self._must_trim.set()
+            await trimmed.wait()
 
     async def run(self) -> None:
         """Run turns until cancelled.
@@ -199,8 +209,10 @@ class CommitLoop:
             with trio.move_on_after(_TRIM_S):
                 await self._must_trim.wait()
             async with self._trimming:
+                trimmed, self._trimmed = self._trimmed, trio.Event()
                 if self._is_cramped or (self._unflushed and not await self._trim()):
                     await self._clear()
+                trimmed.set()
 
     async def _clear(self) -> None:
         """Sync the logs and delete the whole journal. Writes go to their logs meanwhile."""

@@ -80,6 +80,8 @@ class CommitOptions:
     #: A checkpoint is due after this many bytes of log, or this long after the first of them.
     checkpoint_bytes: int = 16 * 1024 * 1024
     checkpoint_interval_ms: int = 30_000
+    #: Erased bytes are removed from the files this long after the first erasure since the last time.
+    erasure_delay_ms: int = 3_600_000
     #: Bytes of queued publishes above which new ones fail with Overloaded.
     queue_bytes: int = 256 * 1024 * 1024
     dedup_window_ms: int = 7 * 24 * 3600 * 1000

@@ -128,9 +128,10 @@ class Staging(Struct):
         None means a conflict. Once the id is no longer reserved, only the same event for the same
         due time is a repeat, and any other is new.
         """
+        same = existing.same_content and offset not in self.state.erasures.offsets
         if self.state.dedup.is_reserved(offset):
-            return existing.same_content or None
-        return existing.same_content and existing.same_due
+            return same or None
+        return same and existing.same_due
 
     def has_group(self, name: str) -> bool:
         """Tell whether a consumer group exists, including staged changes."""

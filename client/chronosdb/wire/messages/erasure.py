@@ -1,0 +1,74 @@
+"""Messages that erase a key's events, and tell when their bytes have left the disks."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, TypeAlias
+
+from msgspec import Meta, Struct
+
+from chronosdb.wire.messages.base import Answer, Count, Key, Name, Request
+
+MAX_LISTED_REPLICAS: Final = 100
+
+#: Where an `Erase` continues: its stage, a partition, and an offset in that partition.
+ErasePlace: TypeAlias = tuple[Annotated[int, Meta(ge=0, le=3)], Count, Count]
+
+
+class Erased(Answer, frozen=True, array_like=True, tag=451):
+    """What one `Erase` erased, or would have. Unless `next` is None, send it again with that."""
+
+    events: Count
+    #: Those of the `events` that were pending, and so were cancelled.
+    pending: Count
+    dead_letters: Count
+    next: ErasePlace | None
+
+
+class Erase(Request[Erased], frozen=True, array_like=True, tag=450):
+    """Erase a key's events and dead letters in all partitions, for about a second."""
+
+    level = 2
+    feature = "erasure"
+
+    topic: Name
+    key: Key
+    after: ErasePlace | None = None
+    dry_run: bool = False
+
+
+class WaitingReplica(Struct, frozen=True, array_like=True):
+    """A replica whose files may still hold erased bytes. It is not open if its node is down."""
+
+    topic: str
+    partition: int
+    node: str
+    is_open: bool
+
+
+class ErasureStatus(Struct, frozen=True, array_like=True):
+    """Whether everything that was erased from a topic has left the disks.
+
+    Attributes:
+        done: No replica's files hold erased bytes.
+        waiting: The number of replicas that are not done.
+        replicas: The first 100 of them.
+    """
+
+    done: bool
+    waiting: int
+    replicas: list[WaitingReplica]
+
+
+class ErasureReply(Answer, frozen=True, array_like=True, tag=453):
+    """The response to `DescribeErasure`."""
+
+    status: ErasureStatus
+
+
+class DescribeErasure(Request[ErasureReply], frozen=True, array_like=True, tag=452):
+    """Ask whether the bytes of a topic's erased events have left every replica's files."""
+
+    level = 2
+    feature = "erasure"
+
+    topic: Name

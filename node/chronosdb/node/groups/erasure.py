@@ -1,0 +1,223 @@
+"""Erases a key's events in every partition that may hold them, and reports when the bytes are gone.
+
+A key's data is in its topic, among the topic's dead letters, and in the logs of the *sources*: the
+partitions whose transactions have published to either. Dead letters are erased before and after the
+topic, because events are copied in both directions.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+import numpy as np
+import trio
+
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import SCAN, await_callback_in_time
+from chronosdb.node.partition.erasing.proposal import Counts, EraseProposal
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.partition.runs import encode_runs
+from chronosdb.node.partition.stored.erased import key_digest
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.views.event_state import EventState, event_state
+from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers.fanout import Fanout
+from chronosdb.node.runtime.tasks import run_each
+from chronosdb.raft import TopicInfo
+from chronosdb.sched import RunSet
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
+from chronosdb.wire.letters import SUFFIX, dead_letter_topic
+from chronosdb.wire.messages.erasure import MAX_LISTED_REPLICAS, ErasePlace
+
+#: A request ends after the first page that it finishes this late.
+_REQUEST_S: Final = 1.0
+_PAGE_EVENTS: Final = 512
+_CONCURRENT: Final = 16
+#: The stages of an erasure, as in `ErasePlace`.
+_LETTERS, _EVENTS, _LETTERS_AGAIN, _SOURCES = range(4)
+
+#: A topic's name and one of its partitions.
+_Address = tuple[str, int]
+
+
+class Eraser:
+    """Serves the requests about erasure, whichever nodes lead the partitions."""
+
+    def __init__(self, broker: Broker, fanout: Fanout) -> None:
+        self._broker = broker
+        self._router = broker.router
+        self._fanout = fanout
+        self._router.serve(f.EraseKey, self._erase_page, SCAN)
+        self._router.serve(f.EraseCopies, _erase_copies)
+        self._router.serve(f.LocateErasures, _locate)
+        fanout.serve(f.ReportRemoval, self._report)
+
+    async def erase(
+        self, topic: str, key: bytes, after: ErasePlace | None, *, dry_run: bool
+    ) -> m.Erased:
+        """Erase a key's events from `after` on, for about a second."""
+        events, letters = await self._topics(topic)
+        stages = [letters, events, None if dry_run else letters]
+        stage, index, offset = after or (_LETTERS, 0, 0)
+        counts, pending = [0, 0, 0], 0
+        until_s = trio.current_time() + _REQUEST_S
+        while stage < _SOURCES and trio.current_time() < until_s:
+            if (info := stages[stage]) is None or index >= info.partitions:
+                stage, index, offset = stage + 1, 0, 0
+                continue
+            page = await self._router.call(f.EraseKey(info.name, index, key, offset, dry_run))
+            counts[stage] += page.events
+            pending += page.pending if stage == _EVENTS else 0
+            index, offset = (index + 1, 0) if page.next is None else (index, page.next)
+        if stage >= _SOURCES and not dry_run:
+            digest = key_digest(topic, key)
+
+            async def erase_copies(source: _Address) -> None:
+                await self._router.call(f.EraseCopies(*source, digest))
+
+            sources = self._sources(await self._locate(_partitions(events, letters)))
+            await run_each(sources, erase_copies, _CONCURRENT)
+        following = (stage, index, offset) if stage < _SOURCES else None
+        in_letters = counts[_LETTERS] + counts[_LETTERS_AGAIN]
+        return m.Erased(f.NO_REQUEST, counts[_EVENTS], pending, in_letters, following)
+
+    async def describe(self, topic: str) -> m.ErasureReply:
+        """List the replicas whose files may still hold bytes that were erased from a topic."""
+        located = await self._locate(_partitions(*await self._topics(topic)))
+        located |= await self._locate(self._sources(located) - located.keys())
+        by_node = defaultdict[str, list[_Address]](list)
+        for (name, index), erasures in sorted(located.items()):
+            for node in self._broker.topic(name).replicas[index] if erasures.end_lsn else ():
+                by_node[node].append((name, index))
+        waiting: list[m.WaitingReplica] = []
+
+        async def ask(node: str) -> None:
+            own = by_node[node]
+            lsns: list[int | None] = [None] * len(own)
+            with suppress(ChronosError):
+                lsns = (await self._fanout.request(node, f.ReportRemoval(own), f.Removal)).lsns
+            for address, lsn in zip(own, lsns, strict=False):
+                if (lsn or 0) < located[address].end_lsn:
+                    waiting.append(m.WaitingReplica(*address, node, is_open=lsn is not None))
+
+        await run_each(by_node, ask, _CONCURRENT)
+        waiting.sort(key=lambda one: (one.is_open, one.topic, one.partition, one.node))
+        return m.ErasureReply(
+            f.NO_REQUEST, m.ErasureStatus(not waiting, len(waiting), waiting[:MAX_LISTED_REPLICAS])
+        )
+
+    async def _topics(self, name: str) -> tuple[TopicInfo | None, TopicInfo | None]:
+        """Return a topic and its dead-letter topic. Either may be missing; NotFound if both are."""
+        letters = None
+        with suppress(NotFound):
+            letters = await self._broker.lookup(
+                partial(self._broker.topic, dead_letter_topic(name))
+            )
+        try:
+            if letters is None or not name.endswith(SUFFIX):
+                return await self._broker.lookup(partial(self._broker.topic, name)), letters
+        except NotFound:
+            if letters is None:
+                raise
+        return None, letters
+
+    async def _locate(self, addresses: set[_Address]) -> dict[_Address, f.ErasuresLocated]:
+        located = {}
+
+        async def ask(address: _Address) -> None:
+            located[address] = await self._router.call(f.LocateErasures(*address))
+
+        await run_each(sorted(addresses), ask, _CONCURRENT)
+        return located
+
+    def _sources(self, located: dict[_Address, f.ErasuresLocated]) -> set[_Address]:
+        sources = {source for erasures in located.values() for source in erasures.sources}
+        names = {info.id: info.name for info in self._broker.topics()} if sources else {}
+        return {(names[topic_id], index) for topic_id, index in sources if topic_id in names}
+
+    async def _erase_page(self, leader: Partition, request: f.EraseKey) -> f.KeyErased:
+        found = await leader.events.with_key(request.key, request.offset)
+        if found is None:
+            raise Overloaded(
+                f"the keys of partition {request.partition} of topic {request.topic!r} are still"
+                f" being indexed ({leader.state.keys.backlog_bytes} bytes of log remain); try again"
+            )
+        offsets = await _verified(leader, found.offsets[:_PAGE_EVENTS].tolist(), request.key)
+        following = found.offsets.item(_PAGE_EVENTS) if found.size > _PAGE_EVENTS else None
+        if request.dry_run or not offsets:
+            pending = sum(offset in leader.state.timers.pending for offset in offsets)
+            return f.KeyErased(len(offsets), pending, following)
+        positions = await _positions(leader, offsets)
+        if positions and request.topic.endswith(SUFFIX):
+            runs = memoryview(encode_runs(positions))
+            address = request.topic, request.partition
+            await self._router.call(m.SettleDeadLetters(f.NO_REQUEST, *address, runs, "purged"))
+        marks = (
+            mark for run in positions for mark in leader.state.outcomes.marks(*run, of_all=True)
+        )
+        failures = sorted({mark.lsn for mark in marks if mark.is_failure})
+        return f.KeyErased(*await _write(leader, offsets, failures, b""), following)
+
+    async def _report(self, _peer: str, request: f.ReportRemoval) -> f.Removal:
+        lsns: list[int | None] = []
+        for name, index in request.partitions:
+            lsns.append(None)
+            with suppress(ChronosError):
+                replica = self._broker.following(name, index) or self._broker.partition(name, index)
+                lsns[-1] = replica.state.erasures.removed_lsn
+        return f.Removal(lsns)
+
+
+def _partitions(*topics: TopicInfo | None) -> set[_Address]:
+    return {(info.name, index) for info in topics if info for index in range(info.partitions)}
+
+
+async def _verified(leader: Partition, candidates: list[int], key: bytes) -> list[int]:
+    """Return those of the key index's offsets that are stored, have the key and are not erased."""
+    state, end = leader.state, leader.committer.end_offset
+    stored = [
+        o for o in candidates if o < end and o not in state.erasures.offsets and state.is_stored(o)
+    ]
+    found: list[int] = []
+
+    def compare(first: int, page: Page) -> None:
+        found.extend(stored[first + row] for row in page.with_key(key))
+
+    await leader.events.visit(np.array(stored, np.int64), compare)
+    return found
+
+
+async def _positions(leader: Partition, offsets: list[int]) -> RunSet:
+    """Return the positions of those of the events that have fired."""
+    positions = RunSet()
+    for offset in offsets:
+        if event_state(leader.state.timers, offset) is EventState.FIRED and (
+            firing := await leader.events.firing(offset, leader.committer.end_position)
+        ):
+            positions.add(firing.position, firing.position + 1)
+    return positions
+
+
+async def _write(
+    leader: Partition, offsets: list[int], failures: list[int], copies: bytes
+) -> Counts:
+    return await await_callback_in_time(
+        lambda outcome: leader.committer.submit(EraseProposal(offsets, failures, copies, outcome))
+    )
+
+
+async def _erase_copies(leader: Partition, request: f.EraseCopies) -> m.Done:
+    await _write(leader, [], [], request.digest)
+    return m.Done(f.NO_REQUEST)
+
+
+async def _locate(leader: Partition, _request: f.LocateErasures) -> f.ErasuresLocated:
+    sources = {PartitionId.of_log_id(source) for source in leader.state.outbox.received}
+    return f.ErasuresLocated(
+        leader.state.erasures.end_lsn, sorted((one.topic_id, one.partition) for one in sources)
+    )

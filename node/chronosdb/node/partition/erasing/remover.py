@@ -1,0 +1,148 @@
+"""Removes erased bytes from one replica's files. Every replica does this by itself.
+
+The steps are ordered so that nothing brings the bytes back, and a pass may be repeated:
+
+1. Write a checkpoint, which saves the ERASE records' contents and the outbox as it is now.
+2. Wait for the journal to be trimmed. It holds copies of records, and a replay would restore them.
+3. For each segment with erased bytes, delete its index files and replace it with a blanked copy.
+4. Have the view store drop its old versions of the outbox, and record the progress.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Iterator
+from itertools import chain, islice
+from math import inf
+from typing import Final, TypeVar
+
+import trio
+
+from chronosdb.node.partition.erasing.blanking import Blanking, Step
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.wal import DiskFull, OutOfRange, SegmentCopy, SegmentInfo, WalError
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+_PAUSE_S: Final = 0.001
+_RETRY_S: Final = 60.0
+#: The wall clock is read again at this interval, because it may have been set.
+_RECHECK_S: Final = 60.0
+
+
+class Remover:
+    """The indexer's chore that finishes a replica's erasures."""
+
+    def __init__(
+        self,
+        env: Environment,
+        state: PartitionState,
+        *,
+        loop: CommitLoop,
+        lock: trio.Lock,
+        save: Callable[[], Awaitable[None]],
+        delay_ms: int,
+        name: str,
+    ) -> None:
+        self._clock = env.clock
+        self._run = env.threads.run
+        self._state = state
+        self._log = state.index.log
+        self._loop = loop
+        #: Held for every change to the log.
+        self._lock = lock
+        #: Writes a checkpoint.
+        self._save = save
+        self._delay_ms = delay_ms
+        self._name = name
+        self._retry_s = -inf
+        #: The oldest unfinished erasure's time, and when it is due even if the clock is set back.
+        self._latest: tuple[int, float] | None = None
+
+    def due_s(self) -> float:
+        """Return when `run` has work, on trio's clock."""
+        if (since_ms := self._state.erasures.since_ms) is None:
+            return inf
+        now_s, left_ms = trio.current_time(), since_ms + self._delay_ms - self._clock.now_ms()
+        if self._latest is None or self._latest[0] != since_ms:
+            self._latest = since_ms, now_s + self._delay_ms / 1000
+        due_s = now_s + min(left_ms / 1000, _RECHECK_S) if left_ms > 0 else -inf
+        return max(self._retry_s, min(due_s, self._latest[1]))
+
+    async def run(self, building: trio.Lock) -> None:
+        """Finish the oldest erasures, or arrange to try again later."""
+        try:
+            await self._pass(building)
+        except (OSError, WalError) as error:
+            if not isinstance(error, OutOfRange):
+                logger.warning(
+                    "partition %s: cannot remove erased events from the disk, will retry: %s",
+                    self._name,
+                    error,
+                )
+                self._retry_s = trio.current_time() + _RETRY_S
+        finally:
+            self._log.release_files()
+
+    async def _pass(self, building: trio.Lock) -> None:
+        state, erasures, log = self._state, self._state.erasures, self._log
+        if not log.has_space():
+            raise DiskFull("the disk is full: free some space")
+        redone, goal_lsn = erasures.redone, erasures.end_lsn
+        unrelayed = {target: queue[0][0] for target, queue in state.outbox.queues.items()}
+        await self._save()
+        blanking = await self._run(Blanking, log, state.carried, erasures.saved_jobs(), unrelayed)
+        await self._loop.wait_for_trim()
+        if blanking.end_lsn is not None:
+            await self._run_steps(blanking.locate())
+            for segment in log.segments():
+                await self._rewrite(segment, blanking.changes(segment), building)
+        await self._run(state.drop_old_outboxes)
+        end_lsn = blanking.end_lsn or goal_lsn
+        if redone == erasures.redone:
+            await self._run(erasures.save_removed, end_lsn, log.start_lsn)
+        if redone == erasures.redone:
+            erasures.removed(end_lsn)
+            logger.info("partition %s: the erasures up to lsn %d are finished", self._name, end_lsn)
+
+    async def _rewrite(
+        self, segment: SegmentInfo, steps: Iterator[Step], building: trio.Lock
+    ) -> None:
+        if (first := await self._run_steps(steps)) is None:
+            return
+        log, index = self._log, self._state.index
+        async with building:
+            async with self._lock:
+                copy = await self._run(log.copy_segment, segment.start.lsn)
+            try:
+                await self._run_steps(_build(copy, chain([first], steps)))
+                start, stop = copy.segment.start.lsn, copy.segment.end.lsn
+                stale = [file for file in index.files if start <= file.header.start_lsn < stop]
+                await self._run(index.delete, index.remove(stale))
+                async with self._lock:
+                    await self._run(log.install, copy)
+            finally:
+                with trio.CancelScope(shield=True):
+                    await self._run(copy.close)
+
+    async def _run_steps(self, steps: Iterator[T | None]) -> T | None:
+        """Run steps in a thread up to the first that has a result, and return that."""
+        while done := await self._run(list, islice(steps, 1)):
+            if done[0] is not None:
+                return done[0]
+            await trio.sleep(_PAUSE_S)
+        return None
+
+
+def _build(copy: SegmentCopy, steps: Iterator[Step]) -> Iterator[None]:
+    yield from copy.fill()
+    for step in steps:
+        if step is None:
+            yield
+        else:
+            copy.replace(*step)
+    copy.finish()

@@ -1,0 +1,101 @@
+"""Keeps a replica's key index up to date, and searches it."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Any, Final
+
+import trio
+
+from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.runtime.environment import Threads
+from chronosdb.wal import OutOfRange, WalError
+
+logger = logging.getLogger(__name__)
+
+#: A search first reads the newest part of the log itself, if that is no larger than this.
+_BACKLOG_BYTES_MAX: Final = 128 * 1024 * 1024
+#: A search returns at most this many entries.
+FOUND_MAX: Final = 1024 * 1024
+#: The indexer leaves less than this to the searches.
+_BACKLOG_BYTES_MIN: Final = 1024 * 1024
+#: The log that one call of a thread reads, and the limits of one run.
+_STEP_BYTES: Final = 256 * 1024
+_RUN_BYTES: Final = 32 * 1024 * 1024
+_RUN_ENTRIES: Final = 128 * 1024
+_PAUSE_S: Final = 0.001
+_RETRY_S: Final = 60.0
+
+
+async def find_key(
+    state: PartitionState,
+    in_thread: Callable[[Callable[[], Any]], Awaitable[Any]],
+    key: bytes,
+    first_offset: int,
+) -> Due | None:
+    """Search the key index; see `Fetcher.with_key`."""
+    keys, goal_lsn = state.keys, state.keys.keyed_lsn
+    if keys.backlog_bytes > _BACKLOG_BYTES_MAX:
+        state.index.missed = True
+        state.index.on_change()
+        return None
+    async with keys.lock:
+        # Retention may meanwhile replace unread records with copies beyond the goal.
+        while keys.read_lsn < min(keys.keyed_lsn, max(goal_lsn, state.rewritten_lsn)):
+            with suppress(OutOfRange):
+                keys.add(await in_thread(partial(keys.read, 4 * _STEP_BYTES)))
+        found: Due = await in_thread(partial(keys.find, key, first_offset, FOUND_MAX))
+    return found
+
+
+class KeyIndexer:
+    """The indexer's chore that moves keys from the log into the store."""
+
+    def __init__(self, threads: Threads, state: PartitionState, name: str) -> None:
+        self._threads = threads
+        self._keys = state.keys
+        self._index = state.index
+        self._name = name
+        self._retry_s = -inf
+
+    def due_s(self) -> float:
+        """Return when `run` has work, on trio's clock."""
+        least = min(_BACKLOG_BYTES_MIN, self._index.file_bytes)
+        return self._retry_s if self._keys.backlog_bytes >= least or self._keys.has_garbage else inf
+
+    async def run(self, building: trio.Lock) -> None:
+        """Index the keys that the log holds now."""
+        goal_lsn = self._keys.keyed_lsn
+        while await self._try_run(building) and self._keys.saved_lsn < goal_lsn:
+            pass
+        self._index.log.release_files()
+
+    async def _try_run(self, building: trio.Lock) -> bool:
+        if self._index.log.has_space():
+            try:
+                async with building:
+                    await self._store_run()
+            except OutOfRange:
+                return True
+            except WalError as error:
+                logger.warning("partition %s: cannot index keys, will retry: %s", self._name, error)
+            else:
+                return True
+        self._retry_s = trio.current_time() + _RETRY_S
+        return False
+
+    async def _store_run(self) -> None:
+        keys, run = self._keys, self._threads.run
+        stop_lsn = min(keys.keyed_lsn, max(keys.read_lsn, self._index.log.start_lsn) + _RUN_BYTES)
+        while keys.read_lsn < stop_lsn and keys.unsaved < _RUN_ENTRIES:
+            is_urgent = keys.backlog_bytes > _RUN_BYTES
+            async with keys.lock:
+                keys.add(await run(keys.read, 16 * _STEP_BYTES if is_urgent else _STEP_BYTES))
+            await trio.sleep(0 if is_urgent else _PAUSE_S)
+        async with keys.lock:
+            keys.written(await run(keys.write))

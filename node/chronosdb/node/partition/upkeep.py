@@ -1,0 +1,34 @@
+"""Assembles the background task that maintains a replica's files, on a leader or a follower."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from chronosdb.node.partition.erasing.remover import Remover
+from chronosdb.node.partition.index.indexer import Indexer
+from chronosdb.node.partition.reading.key_search import KeyIndexer
+from chronosdb.node.partition.reading.resources import ReadResources
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
+from chronosdb.node.partition.writing.committer import CommitOptions
+from chronosdb.node.runtime.environment import Environment
+
+
+def upkeep(
+    env: Environment,
+    state: PartitionState,
+    reads: ReadResources,
+    *,
+    loop: CommitLoop,
+    lock: trio.Lock,
+    save: Callable[[], Awaitable[None]],
+    options: CommitOptions,
+    name: str,
+) -> Indexer:
+    """Create a replica's indexer. `lock` guards changes to its log, and `save` writes a checkpoint."""
+    delay_ms = options.erasure_delay_ms
+    remover = Remover(env, state, loop=loop, lock=lock, save=save, delay_ms=delay_ms, name=name)
+    chores = KeyIndexer(env.threads, state, name), remover
+    return Indexer(env.threads, state.index, reads.indexers, name, chores)
