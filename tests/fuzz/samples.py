@@ -52,6 +52,8 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.GetStory(1, "orders", 0, b"pay-42", 4),
     m.ListGroupEvents(1, "orders", 0, "billing", "running", 5, 100),
     m.RetryNow(1, "orders", 0, "billing", [b"pay-42"], 0),
+    m.Erase(1, "orders", b"u7", (1, 0, 5), False),
+    m.DescribeErasure(1, "orders"),
     m.Withdraw(1, "orders", 0, b"pay-42", 4),
     m.WithdrawWhere(1, "orders", 0, 0, 2**62, b"u7", (True, 5, 6), 100, False),
     m.Buffered(2, 1, _RUNS),

@@ -45,6 +45,8 @@ REQUESTS = [
     (m.GetStory(0, "idle", 0, b"a"), "read topic idle"),
     (m.ListGroupEvents(0, "t", 0, "g", None, 0, 1), "read topic t"),
     (m.RetryNow(0, "t", 0, "g", None, 0), "change topic t"),
+    (m.Erase(0, "idle", b"k", None, True), "administer topic idle"),
+    (m.DescribeErasure(0, "idle"), "describe topic idle"),
     (m.Withdraw(0, "idle", 0, b"a"), "change topic idle"),
     (m.WithdrawWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
     (m.Subscribe(0, 1, "idle", "g", "shared", "earliest", 1), "consume group idle g"),

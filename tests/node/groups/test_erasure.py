@@ -183,7 +183,10 @@ async def test_copies_in_the_logs_of_transactions_are_erased(autojump_clock):
 @pytest.mark.parametrize("erased_after_days", [0, 8])
 async def test_copies_that_retention_made_or_makes_are_erased(autojump_clock, erased_after_days):
     settings = {"erasure_delay_ms": 5 * DAY_MS}
-    async with filled(autojump_clock, SHORT | {"retention_ms": 2 * DAY_MS}, **settings) as (node, db):
+    async with filled(autojump_clock, SHORT | {"retention_ms": 2 * DAY_MS}, **settings) as (
+        node,
+        db,
+    ):
         for day in range(erased_after_days + 7):
             if day == erased_after_days:
                 await db.erase("t", key="gone")

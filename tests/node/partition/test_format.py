@@ -68,6 +68,7 @@ def example_records() -> list[Draft]:
         relay_records.relayed(target, serial, second, 1),
         records.withdraw([(0, 1)], second, 1),
         records.failure(FailureNote("billing", runs, 1, "bad", True, error, None), second, 1),
+        records.erase(records.Erasure((2).to_bytes(8, "little"), [], b""), second, 1),
         records.seal(second, 1),
     ]
 

@@ -26,7 +26,9 @@ def rows(node):
 
 async def fill(db, count=2000, *, first=0, due_ms=FAR_MS, keys=100):
     events = [
-        Event(payload=b"x" * 20, message_id=f"e{n}", key=f"k{n % keys}", schedule_ts=due_ms + n % 977)
+        Event(
+            payload=b"x" * 20, message_id=f"e{n}", key=f"k{n % keys}", schedule_ts=due_ms + n % 977
+        )
         for n in range(first, first + count)
     ]
     for at in range(0, count, 50):

@@ -32,7 +32,7 @@ def erase(
     """Erase all events of one key in TOPIC, for good.
 
     Pending events are cancelled. No reader gets the key's events or dead letters any more. Each
-    replica removes their payloads and headers from its files after the node's erasure_delay_ms.
+    replica removes their payloads and headers from its files after the node's erasure_delay.
     Ids and keys stay, and so do earlier backups and quarantined logs.
     """
     if status == (key is not None):

@@ -40,6 +40,8 @@ NEEDS = {
     "get_story": ("read topic", None),
     "list_group_events": ("read topic", None),
     "retry_now": ("change topic", {"all": True}),
+    "erase_key": ("administer topic", {"key": "k"}),
+    "describe_erasure": ("describe topic", None),
     "list_events": ("read topic", None),
     "count_events": ("read topic", None),
     "cancel_events": ("change topic", {"key": "k"}),
