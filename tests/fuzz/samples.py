@@ -165,6 +165,8 @@ FROM_SERVER: tuple[m.ServerMessage, ...] = (
     m.StoryReply(1, m.GetReply(0, "fired", 5, 6, _BATCH), 3, 7, False, [_OUTCOME]),
     m.GroupEventsPage(1, _I64S, _I64S, _I64S, _BATCH, [_OUTCOME], 9),
     m.RetriedNow(1, 5, None),
+    m.Erased(1, 5, 2, 1, (1, 0, 5)),
+    m.ErasureReply(1, m.ErasureStatus(False, 1, [m.WaitingReplica("orders", 0, "n1", True)])),
     m.WithdrawnWhere(1, 5, (False, 5, 6)),
     m.DeliverSuspects(2, 0, 5, 30_000, _I64S, _I64S, _I64S, _U16S, _BATCH, 5, b"\x01\x02"),
     m.TopicsReply(1, [TOPIC, TOPIC]),

@@ -11,7 +11,6 @@ from typing import TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
-from msgspec.structs import replace
 
 from chronosdb.client.administration.auth import AuthAdmin
 from chronosdb.client.administration.cluster import ClusterAdmin
@@ -568,15 +567,14 @@ class Client:
         Raises:
             NotFound: no such topic.
         """
-        request = m.Erase(0, check_name("topic", topic), check_key(key), None, bool(dry_run))
-        events = pending = letters = 0
+        where = check_name("topic", topic), check_key(key)
+        events, pending, letters, after = 0, 0, 0, None
         while True:
-            done = await self._cluster.call(request)
+            done: m.Erased = await self._cluster.call(m.Erase(0, *where, after, bool(dry_run)))
             events, pending = events + done.events, pending + done.pending
             letters += done.dead_letters
-            if done.next is None:
+            if (after := done.next) is None:
                 return EraseResult(events, pending, letters)
-            request = replace(request, after=done.next)
 
     async def erasure_status(self, topic: str) -> ErasureStatus:
         """Tell whether the bytes of a topic's erased events have left every replica's files.

@@ -66,6 +66,7 @@ OTHER = {
     "backoff_max": "2h",
     "max_waiting_deliveries": "500",
     "checkpoint_bytes": "128KiB",
+    "erasure_delay": "1d",
     "checkpoint_interval": "5m",
     "record_cache": "0",
     "tick": "10ms",

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Final
+from typing import Any, Final
 
 import anyio
 import click
-from msgspec.structs import asdict
 
 from chronosdb.client import Client, ErasureStatus
 from chronosdb.client.cli.confirm import confirm, yes_option
@@ -45,18 +44,22 @@ def erase(
         if not dry_run:
             confirm(f'Erase all events of key {key!r} in topic "{topic}"? This is final.', yes=yes)
         erased = app.run(lambda db: db.erase(topic, key=raw, dry_run=dry_run))
-        report |= asdict(erased) | {"dry_run": dry_run}
+        report |= _fields(erased) | {"dry_run": dry_run}
         if not app.json:
             events = f"{counted(erased.events, 'event')} ({erased.pending} pending)"
             letters = counted(erased.dead_letters, "dead letter")
             app.output.text([f"{'would erase' if dry_run else 'erased'} {events} and {letters}"])
     if status or wait:
         progress = app.run(lambda db: _status(db, topic, wait=wait))
-        report |= asdict(progress) | {"replicas": [asdict(one) for one in progress.replicas]}
+        report |= _fields(progress) | {"replicas": list(map(_fields, progress.replicas))}
         if not app.json:
             app.output.text(_lines(progress))
     if app.json:
         app.output.json(report)
+
+
+def _fields(result: Any) -> dict[str, object]:
+    return {name: getattr(result, name) for name in result.__struct_fields__}
 
 
 async def _status(db: Client, topic: str, *, wait: bool) -> ErasureStatus:

@@ -129,15 +129,9 @@ class Partition:
         )
         self.committer.on_fired = self.dispatcher.wake
         self.withdrawals = Withdrawals(env.clock, state, self.committer, self.dispatcher)
+        save = self.committer.save_views
         self._indexer = upkeep(
-            env,
-            state,
-            reads,
-            loop=loop,
-            lock=log_lock,
-            save=self.committer.save_views,
-            options=options,
-            name=name,
+            env, state, reads, options, loop, lock=log_lock, save=save, name=name
         )
         self.trimmer = LogTrimmer(
             env.threads,

@@ -20,11 +20,11 @@ def upkeep(
     env: Environment,
     state: PartitionState,
     reads: ReadResources,
-    *,
+    options: CommitOptions,
     loop: CommitLoop,
+    *,
     lock: trio.Lock,
     save: Callable[[], Awaitable[None]],
-    options: CommitOptions,
     name: str,
 ) -> Indexer:
     """Create a replica's indexer. `lock` guards changes to its log, and `save` writes a checkpoint."""

@@ -87,10 +87,10 @@ class Follower:
             self._env,
             opened.state,
             plan.reads,
-            loop=plan.loop,
+            plan.options,
+            plan.loop,
             lock=lock,
             save=self._checkpointer.save,
-            options=plan.options,
             name=name,
         )
         self._checkpointer.before = self._sweep_views

@@ -497,7 +497,8 @@ class PartitionState:
             # The views are ahead of the log: a power cut with fsync mode `periodic`.
             return False
         checkpoint_chain.verify(self._store)
-        self.applied_lsn = self.saved_lsn = self.moved_lsn = meta.applied_lsn
+        self.applied_lsn = self.saved_lsn = meta.applied_lsn
+        self.moved_lsn = meta.applied_lsn
         self.epoch = meta.epoch
         self.rewritten_lsn = meta.rewritten_lsn
         self.epochs = EpochHistory(meta.epoch_starts)
