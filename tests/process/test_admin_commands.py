@@ -45,6 +45,17 @@ async def test_dead_letter_and_group_commands(start_node: StartNode) -> None:
     assert [path.name for path in (node.data_dir / "partitions").iterdir()] == ["2-0"]
 
 
+async def test_a_group_is_created_limited_and_paused(start_node: StartNode) -> None:
+    node = await start_node()
+    async with connect(node.address) as db:
+        await db.create_topic("t")
+    await chronos("group", "create", "t", "g", "--mode", "fair", node=node)
+    await chronos("group", "update", "t", "g", "--rate", "2.5", "--set", "backoff_ms=2s", node=node)
+    paused = await chronos("group", "pause", "t", "g", "--reason", "\x1b[2Jwhy", node=node)
+    assert "\x1b" not in paused.out
+    assert paused.out.endswith("[2Jwhy\nrate          2.5/s\nbackoff_ms    2000\n")
+
+
 async def test_consume_joins_a_keyed_group_and_gets_its_retried_letter(
     start_node: StartNode,
 ) -> None:

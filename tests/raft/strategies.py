@@ -19,6 +19,7 @@ from chronosdb.raft import (
     Move,
     Noop,
     PartitionChange,
+    PauseGroup,
     PauseSchedule,
     PlanMoves,
     PutAssignment,
@@ -34,6 +35,7 @@ from chronosdb.raft import (
     SetReplication,
     SwapAccount,
     SwapWebhook,
+    UpdateGroup,
     UpdateTopic,
 )
 
@@ -82,6 +84,8 @@ def commands() -> st.SearchStrategy[Command]:
             PutGroup, _topics, _groups, st.sampled_from(["ordered", "shared", "x"]), _settings
         ),
         st.builds(DeleteGroup, _topics, _groups),
+        st.builds(UpdateGroup, _topics, _groups, _settings, st.sampled_from([(), ("rate",)])),
+        st.builds(PauseGroup, _topics, _groups, st.booleans(), st.text(max_size=3)),
         st.builds(
             PutAssignment,
             _topics,

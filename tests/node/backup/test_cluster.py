@@ -192,3 +192,13 @@ async def test_running_and_standalone_nodes_are_not_recovered(autojump_clock):
     async with source(autojump_clock) as (node, _, _):
         with pytest.raises(BackupError, match="needs no recovery"):
             recover_node(node)
+
+
+async def test_a_backup_keeps_the_controls_of_groups(autojump_clock):
+    async with source(autojump_clock) as (_, db, vault):
+        await db.create_group("t", "g", mode="fair")
+        await db.update_group("t", "g", rate=2.5, max_attempts=2)
+        controls = await db.pause_group("t", "g", reason="incident")
+        await vault.create(db)
+    async with vault.restored() as new:
+        assert [(g.mode, g.controls) for g in await new.groups("t")] == [("fair", controls)]

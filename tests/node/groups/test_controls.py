@@ -33,6 +33,14 @@ async def test_a_created_group_starts_at_its_creation_and_does_not_move(clock):
         assert ids(await client.drain(100)) == ["after"]
 
 
+async def test_a_group_of_dead_letters_can_be_created_before_the_first_letter(clock):
+    async with topic_broker(clock) as (node, _), node.library() as db:
+        await db.create_group("t.dlq", "g")
+        assert [group.name for group in await db.groups("t.dlq")] == ["g"]
+        with pytest.raises(NotFound, match="no topic"):
+            await db.create_group("typo.dlq", "g")
+
+
 async def test_a_pause_survives_a_crash_and_a_reset_and_uses_no_attempts(clock):
     async with topic_broker(clock, topic={"max_attempts": 1}) as (node, client):
         await client.publish(event("a"))

@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, Worker
+from tests.client.slow_network import slow_line
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
@@ -163,3 +164,16 @@ async def test_one_busy_partition_gets_the_whole_rate(clock, key):
         async with calls.workers(db, group_rate=50, concurrency=4):
             await trio.sleep(2)
             assert 147 <= await calls.during(3) <= 156
+
+
+async def test_raising_a_limit_keeps_an_ordered_group_in_order(clock):
+    async with topic_broker(clock) as (node, _), node.library() as db:
+        node.network.dial = slow_line(node.network.dial, 2000)  # Returned events take a while.
+        await db.create_group("t", "g", mode="ordered")
+        await db.update_group("t", "g", rate=1)
+        await db.publish_many("t", backlog(10))
+        async with node.library() as slow, slow.consume("t", group="g") as events:
+            await trio.sleep(2.5)
+            await db.update_group("t", "g", rate=1000)
+            await trio.sleep(1)
+            assert [(await anext(events)).offset for _ in range(10)] == [*range(10)]

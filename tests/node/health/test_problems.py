@@ -11,6 +11,7 @@ from chronosdb.node.health.alerts import rule_file
 from chronosdb.node.health.availability import metadata_problems
 from chronosdb.node.health.report import PROBLEMS_PER_KIND, bounded, problem_metric
 from chronosdb.node.monitoring.prometheus import metrics_page
+from chronosdb.wire import messages as m
 from chronosdb.wire.problems import ProblemKind
 from tests.node.controller.test_operations import latecomer, state, until_healthy
 from tests.node.partition.support import NODE, SHORT, all_of, days
@@ -131,6 +132,16 @@ async def test_a_drained_node_without_a_vote_may_be_off(clock):
         await nodes["n4"].stop()
         await trio.sleep(3)
         assert not await problems(nodes.any)
+
+
+@pytest.mark.usefixtures("steady")
+async def test_retention_waits_for_a_created_group_that_never_had_a_member(clock):
+    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
+        await client.call(m.CreateGroup, "t", "later", None, "earliest")
+        await days(node, client, 5)
+        assert "group later pins" in (await problems(node))["log_pinned"].message
+        await client.subscribe("later")
+        assert (await client.next_event()).offset == 0
 
 
 @pytest.mark.usefixtures("steady")

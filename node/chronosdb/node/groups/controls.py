@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import Final
 
@@ -20,7 +19,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.raft import FeatureLevel, GroupInfo, PauseGroup, UpdateGroup
 from chronosdb.wire.controls import RATES, check_controls
-from chronosdb.wire.errors import InvalidArgument, NotFound, Overloaded
+from chronosdb.wire.errors import InvalidArgument, Overloaded
 from chronosdb.wire.messages import GroupControls
 
 logger = logging.getLogger(__name__)
@@ -80,23 +79,27 @@ class ControlAdmin:
         """
         settings = {} if handler_rate is None else {"handler_rate": handler_rate}
         check_controls(settings)
-        await self._catch_up(topic, "creating a group")
-        with suppress(NotFound):
-            mode = mode or self._broker.group(topic, group).mode
-        request = f.BeginGroup(topic, group, mode or "shared", start)
-        await self._broker.run_shielded(partial(self._begin, request))
-        if settings:
+        await self._catch_up("creating a group")
+        await self._consumers.ensure_dead_letter_topic(topic)
+        known = self._metadata.view.groups.get((topic, group))
+        mode = mode or (known.mode if known else "shared")
+        # A worker joins next, and must be able to start while some partition has no leader.
+        if not (settings and known and known.mode == mode):
+            request = f.BeginGroup(topic, group, mode, start)
+            await self._broker.run_shielded(partial(self._begin, request))
+        controls = controls_of(self._broker.group(topic, group))
+        if handler_rate not in {None, controls.handler_rate}:
             return await self.update(topic, group, settings, ())
-        return controls_of(await self._broker.lookup(partial(self._broker.group, topic, group)))
+        return controls
 
     async def pause(self, topic: str, group: str, reason: str = "") -> GroupControls:
         """Stop deliveries to a group. Raises Conflict for a Kafka group."""
-        await self._catch_up(topic, "pausing a group")
+        await self._catch_up("pausing a group")
         return await self._change(PauseGroup(topic, group, True, reason), f"paused: {reason!r}")
 
     async def resume(self, topic: str, group: str) -> GroupControls:
         """Continue deliveries to a group. Raises Conflict for a Kafka group."""
-        await self._catch_up(topic, "resuming a group")
+        await self._catch_up("resuming a group")
         return await self._change(PauseGroup(topic, group, paused=False), "resumed")
 
     async def update(
@@ -109,7 +112,7 @@ class ControlAdmin:
             Conflict: it is a Kafka group.
         """
         check_controls(settings, reset)
-        await self._catch_up(topic, "updating a group")
+        await self._catch_up("updating a group")
         changes = {k: round(v * _RATE_SCALE if k in RATES else v) for k, v in settings.items()}
         if "backoff_ms" in changes:
             stored = self._broker.group(topic, group).controls
@@ -123,11 +126,10 @@ class ControlAdmin:
         command = UpdateGroup(topic, group, changes, tuple(sorted(set(reset))))
         return await self._change(command, f"updated: set {dict(settings)}, reset {command.reset}")
 
-    async def _catch_up(self, topic: str, action: str) -> None:
-        """Read the latest metadata, and check that the topic exists and the level suffices."""
+    async def _catch_up(self, action: str) -> None:
+        """Read the latest metadata, and check that the cluster's feature level suffices."""
         view = self._metadata.view if self._fanout.standalone else await self._metadata.read()
         require_level(view, FeatureLevel.V2, action)
-        self._broker.topic(topic)
 
     async def _change(self, command: PauseGroup | UpdateGroup, what: str) -> GroupControls:
         before = self._broker.group(command.topic, command.group)
