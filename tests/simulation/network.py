@@ -66,7 +66,7 @@ class Wire(Pipe):
         #: the first chunk, if known.
         self._woken_s: float | None = None
 
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         if self.ended or self.severed or self.deserted or self.broken:
             return 0
         piece = data[: max(0, BUFFER_BYTES - self._transit_bytes - len(self._data))]

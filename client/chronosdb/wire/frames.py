@@ -61,6 +61,12 @@ class FrameDecoder:
         """Whether an incomplete frame is buffered."""
         return bool(self._buffer)
 
+    @property
+    def progress(self) -> tuple[int, int]:
+        """The bytes buffered, and the length of the next frame (0 if it is not known yet)."""
+        known = len(self._buffer) >= LENGTH_BYTES
+        return len(self._buffer), _LENGTH.unpack_from(self._buffer)[0] if known else 0
+
     def _length_error(self, length: int) -> ProtocolError:
         if length == 0:
             return ProtocolError("received a frame of 0 bytes; a frame must hold one message")

@@ -107,6 +107,11 @@ class Session:
         """Whether a message would be cut off if the connection ended now."""
         return self._frames.partial
 
+    @property
+    def progress(self) -> tuple[int, int]:
+        """The bytes received of an incomplete message, and its length if that is known."""
+        return self._frames.progress if self.state is _OPEN else (0, 0)
+
     def _decode_checked(self, body: bytes) -> m.Message:
         if len(body) > MAX_CONTROL_FRAME_BYTES and not _may_be_large(body):
             raise ProtocolError(

@@ -28,7 +28,7 @@ class Pipe:
         #: The receiver will read no more.
         self.broken = False
 
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         """Buffer as much of `data` as fits, and return the number of bytes accepted."""
         if self.ended or self.broken:
             return 0
@@ -87,10 +87,10 @@ class MemoryStream(Stream):
         #: A hook that sees sent bytes before the peer does.
         self.overheard: Callable[[bytes], None] | None = None
 
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         sent = self._outgoing.send_now(data)
         if self.overheard is not None:
-            self.overheard(data[:sent])
+            self.overheard(bytes(data[:sent]))
         return sent
 
     async def send_all(self, data: bytes | bytearray | memoryview) -> None:

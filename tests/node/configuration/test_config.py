@@ -76,6 +76,8 @@ OTHER = {
     "views_write_buffer": "64KiB",
     "max_connections": "10",
     "max_inflight_bytes": "17MiB",
+    "input_budget": "32MiB",
+    "output_budget": "32MiB",
     "handshake_timeout": "1s",
     "idle_timeout": "2m",
     "shutdown_timeout": "0",

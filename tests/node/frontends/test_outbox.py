@@ -6,7 +6,12 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from chronosdb.node.frontends.native.outbox import Outbox
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.testing.network import BUFFER_BYTES, MemoryStream, stream_pair
+
+
+def ignore() -> None:
+    pass
 
 
 def overheard(stream: MemoryStream) -> list[bytes]:
@@ -18,14 +23,14 @@ def overheard(stream: MemoryStream) -> list[bytes]:
 
 async def test_an_immediate_frame_is_written_without_the_pump() -> None:
     stream, client = stream_pair()
-    outbox = Outbox(stream)
+    outbox = Outbox(stream, Budget(), ignore, ignore)
     outbox.add(b"one", immediate=True)
     assert await client.receive_some() == b"one"
 
 
 async def test_an_immediate_frame_takes_queued_ones_with_it() -> None:
     stream, _ = stream_pair()
-    writes, outbox = overheard(stream), Outbox(stream)
+    writes, outbox = overheard(stream), Outbox(stream, Budget(), ignore, ignore)
     outbox.add(b"one", immediate=False)
     outbox.add(b"two", immediate=True)
     assert writes == [b"onetwo"]
@@ -34,9 +39,9 @@ async def test_an_immediate_frame_takes_queued_ones_with_it() -> None:
 async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> None:
     del clock
     stream, _ = stream_pair()
-    writes, outbox = overheard(stream), Outbox(stream)
+    writes, outbox = overheard(stream), Outbox(stream, Budget(), ignore, ignore)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outbox.pump, lambda _: None)
+        nursery.start_soon(outbox.pump, lambda: None)
         await wait_all_tasks_blocked()
         outbox.add(b"one", immediate=False)
         outbox.add(b"two", immediate=False)
@@ -47,10 +52,10 @@ async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> 
 
 async def test_the_rest_of_a_partial_write_follows_in_order() -> None:
     stream, client = stream_pair()
-    outbox = Outbox(stream)
+    outbox = Outbox(stream, Budget(), ignore, ignore)
     frame = bytes(range(256)) * (BUFFER_BYTES // 128)
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(outbox.pump, lambda _: None)
+        nursery.start_soon(outbox.pump, lambda: None)
         outbox.add(frame, immediate=True)
         outbox.add(b"end", immediate=True)
         received = b""

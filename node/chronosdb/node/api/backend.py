@@ -29,6 +29,7 @@ from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.stats import Stats
 from chronosdb.node.monitoring.timeline import Timelines
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.schedules.schedules import Schedules
 
 
@@ -70,3 +71,7 @@ class Backend:
     schedule_owners: ScheduleOwners
     routes: RouteFinder
     webhooks: WebhookAdmin
+    #: The memory for output that clients have not read yet.
+    output: Budget
+    #: The memory for requests that are arriving or await a response.
+    input: Budget

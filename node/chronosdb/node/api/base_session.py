@@ -11,6 +11,7 @@ from chronosdb.node.api.access import Action, Kind, Permission, Policy, Principa
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.broker.router import Routable
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.groups.tally import Tally
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.replay.streams import Replays
@@ -57,16 +58,19 @@ class BaseSession:
         #: Whether listings and bulk changes of a partition are forwarded to its leader. Native
         #: clients get `NotLeader` instead, and connect to the leader themselves.
         self.forwards = False
+        #: The node's memory for output that clients have not read yet.
+        self.output = backend.output
         self._backend = backend
         self._broker = backend.broker
         self._router = backend.broker.router
         self._sink = sink
         #: Invariant: each subscription has joined its group or is about to.
         self._subscriptions: dict[int, Subscription] = {}
+        self._tally = Tally(backend.consumers.tally)
         self._replays = (
             None
             if sink is None
-            else Replays(self._broker, sink.send, sink.has_capacity, sink.spawn)
+            else Replays(self._broker, sink.send, sink.has_capacity, sink.spawn, backend.output)
         )
 
     def wake(self) -> None:
@@ -92,8 +96,9 @@ class BaseSession:
     def close(self) -> None:
         """End all subscriptions and replays. Leased events become available to other consumers."""
         self.policy.close()
+        self._backend.consumers.leave(*self._subscriptions.values())
         for subscription in self._subscriptions.values():
-            self._backend.consumers.leave(subscription)
+            self._tally.remove(subscription.id)
         self._subscriptions.clear()
         if self._replays is not None:
             self._replays.close()

@@ -61,7 +61,7 @@ from chronosdb.node.health.report import problem_metric
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.loop_lag import LoopLag
-from chronosdb.node.monitoring.metric import Metric
+from chronosdb.node.monitoring.metric import Metric, budget_metrics
 from chronosdb.node.monitoring.prometheus import PrometheusExporter
 from chronosdb.node.monitoring.stats import NodeDetails, Stats
 from chronosdb.node.monitoring.timeline import Timelines
@@ -69,6 +69,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.trimmer import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import (
     Environment,
     Listeners,
@@ -118,6 +119,8 @@ class Node:
         self._kafka = KafkaListener(self._env, config, self._tls)
         self._webhooks = WebhookSupport(self._env, config)
         self._stop = trio.Event()
+        self._output = Budget(config.output_budget_bytes, "output_budget")
+        self._input = Budget(config.input_budget_bytes, "input_budget")
         self._health = http.NodeEndpoints()
         site = LazyApplication(lambda: self.service if self._serving else None, self._env)
         secret = cache(partial(read_secret, self._env, config))
@@ -165,11 +168,13 @@ class Node:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(env.clock.watch)
                     nursery.start_soon(opener.loop.run)
+                    nursery.start_soon(self._output.run)
+                    nursery.start_soon(self._input.run)
                     self._tls.start_reloading(nursery)
                     if config.http is not None:
                         with address_in_errors(str(config.http)):
                             urls = await nursery.start(
-                                http.serve,
+                                partial(http.serve, output=self._output),
                                 self._http_app,
                                 str(config.http),
                                 self._tls.acceptor,
@@ -313,6 +318,7 @@ class Node:
                 *tls_metrics(self._tls),
                 *self._webhooks.metrics(),
                 waiting_metric(self._env.disk_watch),
+                *budget_metrics(self._input, self._output),
                 *(self.service.metrics() if self.service else ()),
                 problem_metric(await overview.problems()),
             ]
@@ -375,7 +381,7 @@ class Node:
             Stories(broker, consumers, env.clock),
             Withdrawer(broker, consumers),
             Eraser(broker, fanout),
-            Puller(broker, metadata, fanout, env.random),
+            Puller(broker, metadata, fanout, env.random, self._output),
             PullServer(broker, consumers, fanout),
             schedules,
             Stats(env, broker, details, server.traffic),
@@ -387,6 +393,8 @@ class Node:
             ScheduleOwners(metadata, schedules, accounts),
             RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
             webhooks,
+            self._output,
+            self._input,
         )
 
     def _server(self, identity: Identity, address: str, turns: Agenda) -> Server:

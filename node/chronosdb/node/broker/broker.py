@@ -17,6 +17,7 @@ from chronosdb.node.broker.relay import Relay
 from chronosdb.node.broker.router import Router
 from chronosdb.node.broker.topic_rules import (
     check_bounds,
+    check_cursors,
     check_settings,
     check_standalone,
     check_topic,
@@ -337,6 +338,8 @@ class Broker:
         known = self._metadata.view.groups.get((topic, group))
         if known is not None and known.mode == mode:
             return False
+        if known is None:
+            check_cursors(self._metadata.view, topic)
         command = PutGroup(topic, group, mode)
         require_level(self._metadata.view, required_level(command), f"a {mode} group")
         result = await self._metadata.change(command)

@@ -13,11 +13,13 @@ from chronosdb.raft import ClusterView, CreateTopic, NodeState
 from chronosdb.raft.machine.settings import GROUP_SETTINGS, TOPIC_SETTINGS, settings_problem
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX
-from chronosdb.wire.limits import MAX_NAME_CHARS
+from chronosdb.wire.limits import MAX_NAME_CHARS, MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.units import format_duration
 
 #: The default replication factor in a cluster with at least this many nodes.
 DEFAULT_REPLICATION: Final = 3
+#: A group has a cursor in each partition of its topic, which takes some kilobytes on the leader.
+CURSORS_PER_NODE_MAX: Final = 500_000
 
 
 def check_topic(command: CreateTopic, defaults: PartitionDefaults) -> None:
@@ -30,6 +32,19 @@ def check_settings(name: str, settings: Mapping[str, int], defaults: PartitionDe
     """Raise InvalidArgument if a topic's settings contradict each other or the node's defaults."""
     _check_retention(settings, defaults)
     policy_for(defaults.retry, name, settings)
+
+
+def check_cursors(view: ClusterView, topic: str) -> None:
+    """Raise InvalidArgument if one more group of `topic` would be too many cursors for the cluster."""
+    topics, most = view.topics, CURSORS_PER_NODE_MAX * max(1, len(view.nodes))
+    if topic not in topics or len(view.groups) < most // MAX_PARTITIONS_PER_TOPIC:
+        return
+    cursors = sum(topics[name].partitions for name, _ in view.groups)
+    if cursors + topics[topic].partitions > most:
+        raise InvalidArgument(
+            f"the consumer groups have {cursors} cursors, one per partition of their topic, and the"
+            f" limit is {most}; delete unused groups"
+        )
 
 
 def check_bounds(settings: Mapping[str, int]) -> None:

@@ -370,6 +370,24 @@ class Config:
         low=f"{MAX_FRAME_BYTES}B",
         high="64GiB",
     )
+    input_budget_bytes: int = setting(
+        "256MiB",
+        SIZE,
+        "Memory for the native and Kafka requests of all connections. When it runs out, large "
+        "requests wait, and clients that stop in the middle of one are disconnected.",
+        key="input_budget",
+        low="16MiB",
+        high="1TiB",
+    )
+    output_budget_bytes: int = setting(
+        "256MiB",
+        SIZE,
+        "Memory for deliveries, replays and responses that clients have not read yet. When it runs "
+        "out, clients that have stopped reading are disconnected.",
+        key="output_budget",
+        low="16MiB",
+        high="1TiB",
+    )
     handshake_timeout_ms: int = setting(
         "5s",
         DURATION,

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
+from itertools import product
 from typing import Final
 
 import trio
@@ -20,6 +21,7 @@ from chronosdb.node.groups.locks import GroupLocks
 from chronosdb.node.groups.owners import Owners
 from chronosdb.node.groups.reports import AttachedMembers, GroupKey
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.groups.tally import Tally
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
@@ -65,6 +67,7 @@ class Consumers:
         self._groups: dict[GroupKey, _Group] = {}
         #: By topic id and index. Includes partitions that are paused for lack of a node lease.
         self._led: dict[tuple[int, int], Partition] = {}
+        self.tally = Tally()
         self._last_member = 0
         self._last_generation = 0
         #: Held while a group is joined, created, reset or deleted on this node.
@@ -238,22 +241,26 @@ class Consumers:
         for member in [] if group is None else group.members.values():
             member.end(f"topic {key[0]!r} was deleted while being consumed")
 
-    def leave(self, member: Subscription, *, orderly: bool = False) -> None:
-        """Remove a member from its group, so that its unacked events go to the other members.
+    def leave(self, *members: Subscription, orderly: bool = False) -> None:
+        """Remove members from their groups, so that their unacked events go to the other members.
 
-        `orderly` means that the member unsubscribed, and so has not crashed.
+        `orderly` means that they unsubscribed, and so have not crashed.
         """
-        member.gone = True
-        key = (member.topic, member.group)
-        group, name = self._groups.get(key), self._owners.name(member)
-        if group is None or group.members.get(name) is not member:
-            return
-        del group.members[name]
-        self._members_changed(key, group)
-        for partition in group.partitions.values():
-            partition.dispatcher.release(member.group, member, orderly=orderly)
-        if not group.members:
-            del self._groups[key]
+        left: dict[GroupKey, list[Subscription]] = {}
+        for member in members:
+            member.gone = True
+            key = (member.topic, member.group)
+            group, name = self._groups.get(key), self._owners.name(member)
+            if group is not None and group.members.get(name) is member:
+                del group.members[name]
+                left.setdefault(key, []).append(member)
+        for key, gone in left.items():
+            group = self._groups[key]
+            self._members_changed(key, group)
+            for partition, member in product(group.partitions.values(), gone):
+                partition.dispatcher.release(member.group, member, orderly=orderly)
+            if not group.members:
+                del self._groups[key]
 
     def led(self, partition: Partition) -> None:
         """Start delivering to connected consumers from a partition that this node now leads."""

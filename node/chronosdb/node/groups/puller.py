@@ -25,6 +25,7 @@ from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.stateless_messages import Lease, LeasesLost, Pull, Pulled, SettleLeases
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.random_source import RandomSource
 from chronosdb.raft import FeatureLevel
@@ -42,13 +43,19 @@ class Puller:
     """Runs validated and authorized pulls, acks, nacks and extensions."""
 
     def __init__(
-        self, broker: Broker, metadata: Metadata, fanout: Fanout, random: RandomSource
+        self,
+        broker: Broker,
+        metadata: Metadata,
+        fanout: Fanout,
+        random: RandomSource,
+        output: Budget,
     ) -> None:
         self._broker = broker
         self._router = broker.router
         self._metadata = metadata
         self._fanout = fanout
         self._random = random
+        self._output = output
         self._watching = KeyedLock[GroupKey]()
 
     async def pull(self, request: Pull, room: Callable[[], int]) -> list[m.Deliver]:
@@ -109,6 +116,12 @@ class Puller:
         return sorted(sorted(nodes), key=lambda _: self._random.random())
 
     async def _take(
+        self, nodes: list[str], request: Pull, room: Callable[[], int]
+    ) -> list[m.Deliver]:
+        with await self._output.turn(urgent=True):
+            return await self._lease(nodes, request, room)
+
+    async def _lease(
         self, nodes: list[str], request: Pull, room: Callable[[], int]
     ) -> list[m.Deliver]:
         """Lease ready events from one node after another. Only some need to be available."""

@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from chronosdb.node.partition.members import Member
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS
@@ -18,6 +19,9 @@ from chronosdb.wire.messages import Closing, Deliver, Inquire, Reclaim, Subscrib
 
 #: How long a client may take to say what its buffer holds.
 _INQUIRY_S: Final = 0.5
+
+#: The frame size while the node's output budget is tight: a consumer may never read the frame.
+_SMALL_FRAME_BYTES: Final = 32 * 1024
 
 
 class Subscription(Member):
@@ -30,6 +34,8 @@ class Subscription(Member):
         client: str,
         send: Callable[[Deliver | Reclaim | Inquire | Closing], None],
         has_capacity: Callable[[], bool],
+        *,
+        output: Budget | None = None,
     ) -> None:
         self.id = member_id
         #: The name that the client gave itself.
@@ -58,6 +64,9 @@ class Subscription(Member):
         self.ack_timeout_ms = 0
         self._send = send
         self._has_capacity = has_capacity
+        self._output = output or Budget()
+        #: How many events fit into a small frame, judging by the last one.
+        self._few = 1
         #: Whether the member has joined its group.
         self.joined = False
         #: Whether the subscription was closed. Invariant: once set it stays set.
@@ -70,7 +79,11 @@ class Subscription(Member):
     @override
     def capacity(self) -> int:
         """Return how many more events the consumer may be sent; 0 while its connection is full."""
-        return self.credits if self._bytes > 0 and self._has_capacity() else 0
+        if self._bytes <= 0 or not self._has_capacity():
+            return 0
+        if self._output.used > self._output.tight:
+            return min(self.credits, self._few or 1)
+        return self.credits
 
     @override
     def begin_lease(self, ack_timeout_ms: int) -> int:
@@ -85,7 +98,8 @@ class Subscription(Member):
     @override
     def deliver(self, message: Deliver, count: int) -> None:
         self.credits -= count
-        self._bytes -= len(message.batch)
+        self._bytes -= (nbytes := len(message.batch))
+        self._few = _SMALL_FRAME_BYTES * count // nbytes
         self.idle = False
         self._send(message)
 

@@ -5,6 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from chronosdb.node.runtime.budget import Budget
+
+_USED = "Memory held for clients."
+_EVICTED = "Stalled connections and replays dropped to free that memory."
+
 
 @dataclass(frozen=True, slots=True)
 class Metric:
@@ -21,3 +26,13 @@ class Metric:
 def single_metric(name: str, text: str, value: float, *, counts: bool = False) -> Metric:
     """Build a metric with one value and no labels."""
     return Metric(name, text, samples=(((), value),), counts=counts)
+
+
+def budget_metrics(*budgets: Budget) -> list[Metric]:
+    """Describe the memory that is held for clients."""
+    used = [((one.setting,), float(one.used)) for one in budgets]
+    evicted = [((one.setting,), float(one.evictions)) for one in budgets]
+    return [
+        Metric("client_buffer_bytes", _USED, ["budget"], used),
+        Metric("client_evictions", _EVICTED, ["budget"], evicted, counts=True),
+    ]

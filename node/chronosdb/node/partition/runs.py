@@ -9,6 +9,7 @@ from array import array
 from collections.abc import Iterable
 from itertools import chain
 
+from chronosdb.sched import RunSet
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.limits import MAX_ACK_RUNS
 
@@ -34,7 +35,8 @@ def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
     runs = list(zip(flat[0::2], flat[1::2], strict=True))
     if any(not 0 <= start < stop for start, stop in runs):
         raise ProtocolError("a range of delivery positions must not be empty or negative")
-    return runs
+    # Without repeats, which would multiply the work.
+    return runs if flat == sorted(flat) else list(RunSet(runs))
 
 
 def encode_runs(runs: Iterable[tuple[int, int]]) -> bytes:

@@ -8,6 +8,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import SCAN
 from chronosdb.node.peers.stateless_messages import ReplayPage
 from chronosdb.node.replay.streams import Replays
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import error_from_wire
 
@@ -31,7 +32,8 @@ async def _read(broker: Broker, request: m.Replay) -> ReplayPage:
             if sum(len(frame.batch) for frame in frames) >= request.credit:
                 replays.close()
 
-    replays = Replays(broker, collect, lambda: True, tasks.append)
+    # The request that the page is for already has its turn in the node's budget.
+    replays = Replays(broker, collect, lambda: True, tasks.append, Budget())
     start = replays.open(request)
     await tasks[0]()
     if ends and (end := ends[0]).code:

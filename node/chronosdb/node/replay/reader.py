@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import numpy as np
 
@@ -12,6 +12,8 @@ from chronosdb.node.partition.reading.fetcher import READ_BYTES
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.erased import rows_among
 from chronosdb.node.partition.stored.page import COUNT_BYTES, Page, fitting
+
+_FRUGAL_BYTES: Final = 512 * 1024
 
 
 class Selection(NamedTuple):
@@ -43,15 +45,21 @@ class ReplayReader:
         assert not self._ready
         self._offsets, self._next = offsets, 0
 
-    async def page(self, max_bytes: int) -> Selection | None:
-        """Return the next events that fit into `max_bytes` bytes, at least one; None after the last.
+    @property
+    def is_done(self) -> bool:
+        """Whether all wanted events have been returned."""
+        return not self._ready and self._next == len(self._offsets)
 
-        Raises:
-            OutOfRange: an event is not stored any more.
-            CorruptRecord: an event is corrupt.
-        """
-        while (found := await self._next_page(max_bytes)) is not None:
-            chosen, events = found
+    @property
+    def nbytes(self) -> int:
+        """The memory of the events and log records that are held."""
+        records = sum(nbytes for _, nbytes in self._reader.recent)
+        return records + sum(len(one.events.batch.blob) for one in self._ready)
+
+    def page(self, max_bytes: int) -> Selection | None:
+        """Return the next events that fit into `max_bytes`, at least one; None if none are read."""
+        while self._ready:
+            chosen, events = found = self._next_page(max_bytes)
             erased = self._erasures.offsets and rows_among(
                 self._erasures.offsets, self._offsets[chosen]
             )
@@ -61,11 +69,7 @@ class ReplayReader:
                 return Selection(chosen[rows], events.select(rows))
         return None
 
-    async def _next_page(self, max_bytes: int) -> Selection | None:
-        while not self._ready:
-            if self._next == len(self._offsets):
-                return None
-            await self._read()
+    def _next_page(self, max_bytes: int) -> Selection:
         chosen, events = self._ready[0]
         start = self._taken
         self._taken = stop = fitting(events.batch, start, len(chosen), max_bytes - COUNT_BYTES)
@@ -74,8 +78,18 @@ class ReplayReader:
             self._taken = 0
         return Selection(chosen[start:stop], events.part(start, stop))
 
-    async def _read(self) -> None:
-        for page in await self._events.pages(self._offsets[self._next :], READ_BYTES, self._reader):
+    async def read(self, *, frugal: bool) -> None:
+        """Read more of the wanted events. If `frugal`, read fewer, and keep no log records.
+
+        Raises:
+            OutOfRange: an event is not stored any more.
+            CorruptRecord: an event is corrupt.
+        """
+        nbytes = _FRUGAL_BYTES if frugal else READ_BYTES
+        pages = await self._events.pages(self._offsets[self._next :], nbytes, self._reader)
+        if frugal:
+            self._reader = self._events.reader()
+        for page in pages:
             chosen = np.arange(self._next, self._next + page.batch.count)
             self._next += page.batch.count
             if self._key is None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
+from contextlib import closing
 from typing import Final
 
 import trio
@@ -14,9 +15,10 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.partition.history import History
 from chronosdb.node.replay.opening import deleted_error, first_place, scan_from
 from chronosdb.node.replay.reader import ReplayReader, Selection
-from chronosdb.node.replay.scans import Rows
+from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.replay.states import due_column, state_column
 from chronosdb.node.runtime import errors
+from chronosdb.node.runtime.budget import Budget, Share
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
@@ -28,6 +30,8 @@ logger = logging.getLogger(__name__)
 #: The maximum frame size, unless a single event is larger. It is small because building a frame
 #: delays concurrent publishes.
 _FRAME_BYTES: Final = 64 * 1024
+#: The memory of an event that is listed but not read: its offset, due time and fire time.
+_ROW_BYTES: Final = 24
 
 Send = Callable[[m.Message], None]
 Spawn = Callable[[Callable[[], Awaitable[None]]], None]
@@ -37,8 +41,14 @@ class Replays:
     """The replay streams of one session."""
 
     def __init__(
-        self, broker: Broker, send: Send, has_capacity: Callable[[], bool], spawn: Spawn
+        self,
+        broker: Broker,
+        send: Send,
+        has_capacity: Callable[[], bool],
+        spawn: Spawn,
+        output: Budget,
     ) -> None:
+        self._output = output
         self._broker = broker
         self._send = send
         self._has_capacity = has_capacity
@@ -61,7 +71,7 @@ class Replays:
         if len(self._streams) >= MAX_REPLAYS:
             raise Overloaded(f"this connection has {MAX_REPLAYS} replays open; end one first")
         kind = _FollowerStream if isinstance(message, m.FollowerReplay) else _LeaderStream
-        stream = kind(self._broker, message, self._send, self._has_capacity)
+        stream = kind(self._broker, message, self._send, self._has_capacity, self._output)
         place = stream.open()
         self._streams[message.stream] = stream
         self._spawn(lambda: self._run(stream))
@@ -102,7 +112,12 @@ class _Stream(ABC):
     """One replay of one partition."""
 
     def __init__(
-        self, broker: Broker, message: m.Replay, send: Send, has_capacity: Callable[[], bool]
+        self,
+        broker: Broker,
+        message: m.Replay,
+        send: Send,
+        has_capacity: Callable[[], bool],
+        output: Budget,
     ) -> None:
         self.number = message.stream
         #: Bytes that may still be sent. Negative after an event larger than the credit.
@@ -114,6 +129,9 @@ class _Stream(ABC):
         self._has_capacity = has_capacity
         self._wake = Signal()
         self._scope = trio.CancelScope()
+        self._output = output
+        #: The events that are read ahead of the client.
+        self._share = Share(output, self._evict)
 
     @abstractmethod
     def open(self) -> m.ReplayPlace:
@@ -129,13 +147,19 @@ class _Stream(ABC):
 
     async def run(self) -> None:
         """Send all events followed by `ReplayEnd`, unless stopped."""
-        with self._scope:
+        with self._scope, closing(self._share):
             try:
                 await self._send_all()
             except (ChronosError, WalError) as error:
                 self._send(self._failed(error))
             else:
                 self._send(m.ReplayEnd(self.number))
+
+    def _evict(self) -> None:
+        """End the stream with an error after which the client resumes it, when it reads again."""
+        if not self._scope.cancel_called:
+            self.stop()
+            self._send(self._failed(Overloaded(f"the replay of {self._name} was idle; resume it")))
 
     @abstractmethod
     async def _send_all(self) -> None:
@@ -144,14 +168,26 @@ class _Stream(ABC):
     def _encode(self, history: History, rows: Rows, page: Selection) -> m.Replayed:
         return _frame(self.number, history, rows, page)
 
+    async def _next_rows(self, scan: Scan, reader: ReplayReader) -> Rows | None:
+        with await self._output.turn(urgent=self._request.follow):
+            if (rows := await scan.next()) is not None:
+                self._share.resize(_ROW_BYTES * len(rows.offsets) + reader.nbytes)
+        return rows
+
     async def _send_rows(self, history: History, reader: ReplayReader, rows: Rows) -> None:
         reader.want(rows.offsets)
         await self._wait_for_capacity()
-        while (page := await reader.page(min(self.credit, _FRAME_BYTES))) is not None:
-            frame = self._encode(history, rows, page)
-            self.credit -= len(frame.batch)
-            self._send(frame)
-            await trio.lowlevel.checkpoint()
+        while not reader.is_done:
+            if (page := reader.page(min(self.credit, _FRAME_BYTES))) is None:
+                with await self._output.turn(urgent=self._request.follow):
+                    await reader.read(frugal=self._output.is_tight)
+                    self._share.resize(_ROW_BYTES * len(rows.offsets) + reader.nbytes)
+            else:
+                frame = self._encode(history, rows, page)
+                self.credit -= len(frame.batch)
+                self._send(frame)
+                await trio.lowlevel.checkpoint()
+            self._share.progressed()
             await self._wait_for_capacity()
 
     async def _wait_for_capacity(self) -> None:
@@ -184,7 +220,7 @@ class _LeaderStream(_Stream):
         reader = ReplayReader(self._history, self._request.key)
         unfollow = self._history.follow(self.wake) if self._request.follow else None
         try:
-            while (rows := await self._scan.next()) is not None:
+            while (rows := await self._next_rows(self._scan, reader)) is not None:
                 if len(rows.offsets):
                     await self._send_rows(self._history, reader, rows)
                 else:
@@ -233,7 +269,7 @@ class _FollowerStream(_Stream):
         try:
             place = first_place(history, request, self._reads.identity.topic_id)
             scan = scan_from(history, request, place)
-            while (rows := await scan.next()) is not None:
+            while (rows := await self._next_rows(scan, reader)) is not None:
                 await self._send_rows(history, reader, rows)
         except OutOfRange:
             raise self._unavailable("has deleted the next events") from None

@@ -31,7 +31,7 @@ Receiver: TypeAlias = Callable[[bytes | bytearray | memoryview], bool]
 class Stream(trio.abc.HalfCloseableStream):
     """A connection that also supports non-blocking sends."""
 
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         """Send as much of `data` as possible without blocking; return the number of bytes sent.
 
         Never raises: errors surface when `send_all` sends the rest, which must be the next data
@@ -84,7 +84,7 @@ class TcpStream(Stream):
         return self._socket
 
     @override
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         try:
             return self._socket.send(data)
         except OSError:

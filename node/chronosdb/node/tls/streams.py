@@ -53,7 +53,7 @@ class TlsStream(Stream):
         return self._session.certificate_name()
 
     @override
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         if self._unsent:
             return 0
         try:
@@ -204,7 +204,7 @@ class AcceptedStream(Stream):
                 pass
 
     @override
-    def send_now(self, data: bytes) -> int:
+    def send_now(self, data: bytes | memoryview) -> int:
         return 0 if self._stream is None else self._stream.send_now(data)
 
     @override

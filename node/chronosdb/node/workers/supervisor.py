@@ -25,6 +25,7 @@ from chronosdb.node.datadir.worker_config import arguments, config_of
 from chronosdb.node.frontends.http import server
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.environment import Environment, address_in_errors
 from chronosdb.node.tls.node_tls import NodeTls
 from chronosdb.node.workers.endpoints import WorkerEndpoints
@@ -83,9 +84,11 @@ class Supervisor:
                 self._tls.start_reloading(nursery)
                 if config.http is not None:
                     pages = self._endpoints(list(workers.values()))
+                    output = Budget(config.output_budget_bytes, "output_budget")
+                    nursery.start_soon(output.run)
                     with address_in_errors(str(config.http)):
                         await nursery.start(
-                            server.serve,
+                            partial(server.serve, output=output),
                             pages,
                             str(config.http),
                             self._tls.acceptor,

@@ -91,8 +91,15 @@ class SubscriptionOperations(BaseSession):
         if number in self._subscriptions:
             raise Conflict(f"subscription {number} already exists; subscribe with an unused id")
         member = Subscription(
-            consumers.next_member_id(), request, client, sink.send, sink.has_capacity
+            consumers.next_member_id(),
+            request,
+            client,
+            sink.send,
+            sink.has_capacity,
+            output=self.output,
         )
+        topic = self._backend.metadata.view.topics.get(request.topic)
+        self._tally.add(member.id, 1 if topic is None else topic.partitions)
         # Register before joining, so that an immediate unsubscribe finds the subscription.
         self._subscriptions[number] = member
 
@@ -103,6 +110,7 @@ class SubscriptionOperations(BaseSession):
             except (ChronosError, WalError) as error:
                 if self._subscriptions.get(number) is member:  # The number may have been reused.
                     del self._subscriptions[number]
+                self._tally.remove(member.id)
                 done(client_error(error))
 
         return join
@@ -243,6 +251,7 @@ class SubscriptionOperations(BaseSession):
     async def unsubscribe(self, subscription: int) -> None:
         """End a subscription, if it exists, so that its unacked events can be redelivered."""
         if (member := self._subscriptions.pop(subscription, None)) is not None:
+            self._tally.remove(member.id)
             self._backend.consumers.leave(member, orderly=True)
 
 

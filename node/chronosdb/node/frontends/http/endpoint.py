@@ -31,6 +31,7 @@ class Endpoint:
         handler: Callable[..., Awaitable[Any]],
         *,
         public: bool,
+        bulk: bool,
         timeout_s: float,
     ) -> None:
         self.method = method
@@ -39,6 +40,8 @@ class Endpoint:
         self.handler = handler
         #: Whether a client without credentials may call it.
         self.public = public
+        #: Whether the response carries stored data, and so waits for room in the output budget.
+        self.bulk = bulk
         self.timeout_s = timeout_s
         self.parameters = get_type_hints(handler, include_extras=True)
         self.result = self.parameters.pop("return")
@@ -73,12 +76,18 @@ class _Declarer:
     method: str
 
     def __call__(
-        self, path: str, *, public: bool = False, timeout_s: float = 30.0
+        self, path: str, *, public: bool = False, bulk: bool = False, timeout_s: float = 30.0
     ) -> Callable[[Handler], Handler]:
         def declare(handler: Handler) -> Handler:
             self.routes.endpoints.append(
                 Endpoint(
-                    self.method, path, self.routes.tag, handler, public=public, timeout_s=timeout_s
+                    self.method,
+                    path,
+                    self.routes.tag,
+                    handler,
+                    public=public,
+                    bulk=bulk,
+                    timeout_s=timeout_s,
                 )
             )
             return handler

@@ -23,6 +23,7 @@ from chronosdb.node.frontends.http.credentials import credentials_of
 from chronosdb.node.frontends.http.endpoint import Endpoint
 from chronosdb.node.frontends.http.models import with_objects
 from chronosdb.node.frontends.http.problems import HttpError
+from chronosdb.node.frontends.http.sending import wait_for_turn
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
 from chronosdb.wire import messages as m
@@ -76,11 +77,18 @@ class Requests:
                 call = Call(name, session, self._env, login_required=login_required)
                 with trio.move_on_after(endpoint.timeout_s):
                     return await _first_of(
-                        partial(endpoint.handler, call, **arguments),
+                        partial(self._handle, endpoint, request, call, arguments),
                         partial(_fail_on_disconnect, request),
                         partial(_fail_on_revocation, revoked),
                     )
         raise Timeout(f"no result within {endpoint.timeout_s:g} s; a change may still take effect")
+
+    async def _handle(
+        self, endpoint: Endpoint, request: Request, call: Call, arguments: dict[str, Any]
+    ) -> Any:
+        if endpoint.bulk:
+            await wait_for_turn(request.scope, self._service.output)
+        return await endpoint.handler(call, **arguments)
 
     async def _login(self, endpoint: Endpoint, request: Request, sink: Sink) -> Session:
         credentials = credentials_of(request.scope)

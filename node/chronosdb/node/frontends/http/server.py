@@ -23,9 +23,11 @@ from chronosdb.node.api.access import Action, Credentials, Kind, Permission, Res
 from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.http.asgi import App, Receive, Scope, Send, run_draining
 from chronosdb.node.frontends.http.credentials import credentials_of
+from chronosdb.node.frontends.http.sending import within_budget
 from chronosdb.node.monitoring.prometheus import CONTENT_TYPE, PrometheusExporter
 from chronosdb.node.runtime import open_files
 from chronosdb.node.runtime.addresses import split_address
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.streams import TcpStream, open_listeners
 from chronosdb.node.tls.streams import AcceptedStream, Acceptor, TlsStream
 from chronosdb.wire.errors import AuthError, Overloaded
@@ -36,6 +38,8 @@ TEXT: Final = "text/plain; charset=utf-8"
 #: A client that takes longer to read a response is disconnected.
 _SEND_TIMEOUT_S: Final = 30.0
 _HANDSHAKE_S: Final = 5.0
+#: Eight times the limit on requests in progress.
+_CONNECTIONS_MAX: Final = 32_768
 _TLS_REQUIRED: Final = (
     b"HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n"
     b"this port requires TLS; use https://\n"
@@ -115,6 +119,7 @@ class NodeEndpoints(Endpoints):
 class _Config(HypercornConfig):
     #: Used instead of Hypercorn's TLS, which cannot reload a certificate.
     tls: Acceptor | None = None
+    connections = 0
 
 
 class _HypercornStream:
@@ -162,11 +167,17 @@ class _Connection(TCPServer):
         if open_files.is_reserved(descriptor, monitoring=True):
             logger.warning("an HTTP connection was refused: too many open files")
             return
+        config = cast("_Config", self.config)
+        if config.connections >= _CONNECTIONS_MAX:
+            logger.warning("an HTTP connection was refused: %d are open", config.connections)
+            return
+        config.connections += 1
         try:
-            tls = cast("_Config", self.config).tls
-            await (super().run() if tls is None else self._run_with_tls(tls))
+            await (super().run() if config.tls is None else self._run_with_tls(config.tls))
         except* Exception as errors:  # noqa: BLE001 - keep serving other clients
             logger.warning("closing an HTTP connection after an unexpected error: %r", errors)
+        finally:
+            config.connections -= 1
 
     async def _run_with_tls(self, tls: Acceptor) -> None:
         """Serve requests, with the client certificate's name in their ASGI `state`."""
@@ -236,6 +247,8 @@ async def serve(
     address: str,
     tls: Acceptor | None = None,
     idle_timeout_ms: int | None = None,
+    *,
+    output: Budget | None = None,
     task_status: trio.TaskStatus[list[str]] = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve `app` until cancelled, reporting the bound URLs through `task_status`.
@@ -256,6 +269,7 @@ async def serve(
     config.accesslog = None
     config.errorlog = None
     config.graceful_timeout = 0.5
+    app = within_budget(app, output or Budget(), _SEND_TIMEOUT_S)
     await hypercorn.trio.serve(
         app,  # type: ignore[arg-type]  # hypercorn's ASGI types are TypedDicts per message
         config,

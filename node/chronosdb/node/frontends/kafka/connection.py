@@ -16,7 +16,9 @@ from chronosdb.node.frontends.kafka.call import Api
 from chronosdb.node.frontends.kafka.dispatch import Dispatcher
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.primitives import INT32
+from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.outbox import Outbox
+from chronosdb.node.runtime.budget import Share
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
@@ -38,6 +40,8 @@ _CLOSE_S: Final = 2.0
 class _Slot:
     """A request's place in the order of responses."""
 
+    #: What the request takes of the node's input budget.
+    request_bytes: int
     frame: bytes | None = None
 
 
@@ -57,9 +61,13 @@ class Connection:
         self._scope = trio.CancelScope()
         self._login = Login(service, stream, self._scope.cancel)
         self._dispatcher = Dispatcher(apis, self._login, self._host, env)
-        self._outbox = Outbox(stream)
         self._slots: deque[_Slot] = deque()
         self._progress = Signal()
+        self._input, self._output = service.input, service.output
+        self._intake = Intake(service.input, self._scope.cancel)
+        self._outbox = Outbox(stream, service.output, self._scope.cancel, self._progress.set)
+        #: The responses that wait for an earlier one.
+        self._early = Share(service.output, self._scope.cancel)
         self._handshake_until_s = trio.current_time() + config.handshake_timeout_ms / 1000
 
     async def run(self) -> None:
@@ -70,13 +78,17 @@ class Connection:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._read, sender)
                     nursery.start_soon(self._handle, receiver, nursery)
-                    await self._outbox.pump(lambda _: self._progress.set())
+                    await self._outbox.pump(self._progress.set)
                     self._scope.cancel()
         except* (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
             logger.debug("a Kafka connection broke or timed out")
         except* ChronosError as group:
             logger.info("closed a Kafka connection from %s: %s", self._host, group.exceptions[0])
         finally:
+            self._intake.close()
+            self._early.close()
+            self._input.used -= sum(slot.request_bytes for slot in self._slots)
+            self._slots.clear()
             self._login.close()
 
     async def _read(self, frames: trio.MemorySendChannel[bytes]) -> None:
@@ -88,6 +100,11 @@ class Connection:
                 frame = bytes(memoryview(buffer)[4:end])
                 del buffer[:end]
                 await frames.send(frame)
+                self._intake.resize(0)
+                del frame
+            size = self._frame_size(buffer) if len(buffer) >= 4 else 0
+            if not self._intake.may_continue(len(buffer), size):
+                await self._intake.reserve(size)
         frames.close()
         self._scope.deadline = trio.current_time() + _CLOSE_S
 
@@ -105,12 +122,13 @@ class Connection:
         deadline_s = self._handshake_until_s
         while not self._login.failed:
             with trio.fail_at(deadline_s):
-                while len(self._slots) >= _UNANSWERED or self._outbox.overfull:
+                while self._is_overloaded():
                     await self._progress.wait()
                 if (frame := await anext(frames, None)) is None:
                     break
             response = await self._dispatcher.handle(frame)
-            self._slots.append(slot := _Slot())
+            self._slots.append(slot := _Slot(len(frame)))
+            self._input.used += slot.request_bytes
             if callable(response):
                 tasks.start_soon(self._finish, slot, response)
             else:
@@ -123,13 +141,21 @@ class Connection:
             await self._progress.wait()
         self._outbox.close()
 
+    def _is_overloaded(self) -> bool:
+        if self._input.is_tight and sum(slot.request_bytes for slot in self._slots) > _READ_BYTES:
+            return True
+        if self._output.is_tight and self._outbox.is_backed_up:
+            return True
+        return len(self._slots) >= _UNANSWERED or self._outbox.overfull
+
     async def _finish(self, slot: _Slot, rest: Callable[[], Awaitable[bytes]]) -> None:
         self._respond(slot, await rest())
 
     def _respond(self, slot: _Slot, frame: bytes) -> None:
         slot.frame = frame
         while self._slots and (ready := self._slots[0].frame) is not None:
-            self._slots.popleft()
+            self._input.used -= self._slots.popleft().request_bytes
             if ready:
                 self._outbox.add(ready, immediate=True)
+        self._early.resize(sum(len(slot.frame or b"") for slot in self._slots))
         self._progress.set()

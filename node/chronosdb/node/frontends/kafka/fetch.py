@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -17,6 +17,7 @@ from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
 from chronosdb.node.frontends.kafka.metadata import topic_uuid
 from chronosdb.node.frontends.kafka.record_encoder import RecordEncoder
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.node.runtime.budget import Share
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError
 
@@ -24,6 +25,8 @@ from chronosdb.wire.errors import ChronosError
 _RESPONSE_BYTES: Final = 16 * 1024 * 1024
 _READ_BYTES: Final = 4 * 1024 * 1024
 _WAIT_MAX_S: Final = 60.0
+#: One response, while the node's output budget is tight.
+_TIGHT_BYTES: Final = 64 * 1024
 _TOPIC_IDS_SINCE: Final = 13
 _LATEST, _EARLIEST = -1, -2
 
@@ -103,8 +106,19 @@ class _Poll:
         #: Whether waiting is pointless, because of an error or a size limit.
         self._is_final = False
         self._changed = Signal()
+        self._output = call.session.output
+        #: The batches that wait for `min_bytes`.
+        self._share = Share(self._output, self._finish)
 
     async def run(self, cursors: list[_Cursor]) -> None:
+        with closing(self._share):
+            await self._poll(cursors)
+
+    def _finish(self) -> None:
+        self._is_final = True
+        self._changed.set()
+
+    async def _poll(self, cursors: list[_Cursor]) -> None:
         if await self._fill(cursors):
             return
         with ExitStack() as listeners:
@@ -150,12 +164,20 @@ class _Poll:
         return log
 
     async def _read(self, cursor: _Cursor, log: FiredLog) -> None:
-        room = min(cursor.room, self._max_bytes - self._nbytes, _READ_BYTES)
         if not cursor.has_changed():
             return
-        if self._nbytes and room <= 0:
+        if self._nbytes and self._room(cursor) <= 0:
             self._is_final = True
             return
+        with await self._output.turn(urgent=True):
+            await self._read_batch(cursor, log, self._room(cursor))
+            self._share.resize(self._nbytes)
+
+    def _room(self, cursor: _Cursor) -> int:
+        most = min(self._max_bytes, _TIGHT_BYTES) if self._output.is_tight else self._max_bytes
+        return min(cursor.room, most - self._nbytes, _READ_BYTES)
+
+    async def _read_batch(self, cursor: _Cursor, log: FiredLog, room: int) -> None:
         events = await log.read(cursor.position, max(1, room), self._call.env.clock.now_ms())
         encoder = RecordEncoder(events, room)
         for _ in encoder.steps():

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -12,6 +13,7 @@ import trio
 
 from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.service import Service
+from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.outbox import Outbox
 from chronosdb.node.frontends.native.requests import Requests
 from chronosdb.node.runtime.agenda import Agenda
@@ -28,6 +30,12 @@ logger = logging.getLogger(__name__)
 _SLOW_REQUESTS: Final = 16
 #: The maximum number of requests awaiting a response.
 _UNANSWERED: Final = 65_536
+#: The limit on a connection's in-flight publishes while the node's input budget is tight.
+_TIGHT_INFLIGHT_BYTES: Final = 256 * 1024
+#: Requests whose responses carry stored data, and so wait for room in the node's output budget.
+_BULK: Final = frozenset(
+    {m.Get, m.ListPending, m.ListDeadLetters, m.ListSchedules, m.ReadLog, m.ReadMetadata}
+)
 #: The time a client gets to read the remaining output when its connection closes.
 _CLOSE_TIMEOUT_S: Final = 5.0
 #: The ping interval while a large frame arrives. It is shorter than the client's ping timeout,
@@ -65,11 +73,14 @@ class Connection:
         self._options = options
         self._protocol = Session(Role.SERVER)
         self._turns = turns
-        self._outbox = Outbox(stream)
+        self._input, self._output = service.input, service.output
+        self._scope = trio.CancelScope()
+        self._intake = Intake(service.input, self._scope.cancel)
+        self._outbox = Outbox(stream, service.output, self._scope.cancel, self._has_room)
         self._requests = Requests(
             service,
             welcome,
-            Sink(self._send, lambda: self._outbox.has_capacity, self._spawn),
+            Sink(self._send, self._outbox.has_capacity, self._spawn),
             stream,
         )
         self._nursery: trio.Nursery | None = None
@@ -92,21 +103,24 @@ class Connection:
     async def run(self) -> None:
         """Serve the client until either side closes, then requeue its unacked events."""
         try:
-            async with trio.open_nursery() as nursery:
-                self._nursery = nursery
-                nursery.start_soon(self._write, nursery.cancel_scope)
-                with trio.CancelScope() as reading:
-                    nursery.start_soon(self._watch_idle, reading)
-                    await self._read()
-                if reading.cancelled_caught:
-                    self.close(_TIMED_OUT)
-                self._outbox.close()
-                nursery.cancel_scope.deadline = trio.current_time() + _CLOSE_TIMEOUT_S
+            with self._scope:
+                async with trio.open_nursery() as nursery:
+                    self._nursery = nursery
+                    nursery.start_soon(self._write)
+                    with trio.CancelScope() as reading:
+                        nursery.start_soon(self._watch_idle, reading)
+                        await self._read()
+                    if reading.cancelled_caught:
+                        self.close(_TIMED_OUT)
+                    self._outbox.close()
+                    self._scope.deadline = trio.current_time() + _CLOSE_TIMEOUT_S
         except* (trio.BrokenResourceError, trio.ClosedResourceError):
             logger.debug("a client's connection broke")
         finally:
             self._outbox.close()
-            self._requests.session.close()
+            self._intake.close()
+            self._protocol = Session(Role.SERVER)  # Frees its buffer without the garbage collector.
+            self._requests.close()
             await trio.aclose_forcefully(self._stream)
 
     def leaders_changed(self, topics: frozenset[str]) -> None:
@@ -118,9 +132,9 @@ class Connection:
         """Send the queued output and a final `Closing` message, then close the connection."""
         self._send(m.Closing(reason[:MAX_REASON_CHARS]))
 
-    async def _write(self, scope: trio.CancelScope) -> None:
-        await self._outbox.pump(self._sent)
-        scope.cancel()
+    async def _write(self) -> None:
+        await self._outbox.pump(self._progress.set)
+        self._scope.cancel()
 
     async def _read(self) -> None:
         """Read and handle messages until the client disconnects or violates the protocol.
@@ -172,7 +186,11 @@ class Connection:
             message = protocol.next_message()
             if message is None:
                 self._partial_since_s = self._ping_if_slow()
+                if not self._intake.may_continue(*protocol.progress):
+                    return self._reserve_frame
                 break
+            if self._intake.nbytes:
+                self._intake.resize(0)
             if (handler := self._requests.without_task.get(type(message))) is None:
                 return partial(self._handle, message)
             if (work := handler(message)) is not None:
@@ -254,18 +272,27 @@ class Connection:
             with trio.fail_after(self._options.idle_timeout_s):
                 await self._progress.wait()
 
+    async def _reserve_frame(self) -> None:
+        with trio.fail_after(self._options.idle_timeout_s):
+            await self._intake.reserve(self._protocol.progress[1])
+
     async def _handle(self, message: m.Message) -> None:
         if isinstance(message, m.Closing):
             self._outbox.close()
             return
+        is_bulk = type(message) in _BULK
+        while is_bulk and self._output.is_tight and not self._outbox.has_room():
+            with trio.fail_after(self._options.idle_timeout_s):
+                await self._progress.wait()
         work = await self._requests.handle(message)
         if work is not None:
             await self._slow.acquire()
-            self._spawn(partial(self._run_work, work))
+            self._spawn(partial(self._run_work, work, is_bulk=is_bulk))
 
-    async def _run_work(self, work: Work) -> None:
+    async def _run_work(self, work: Work, *, is_bulk: bool) -> None:
         try:
-            await work()
+            with await self._output.turn() if is_bulk else nullcontext():
+                await work()
         finally:
             self._slow.release()
 
@@ -275,8 +302,12 @@ class Connection:
         self._nursery.start_soon(task)
 
     def _overloaded(self) -> bool:
+        inflight_bytes = self._requests.inflight_bytes
         return (
-            self._requests.inflight_bytes > self._options.max_inflight_bytes
+            (
+                inflight_bytes > _TIGHT_INFLIGHT_BYTES
+                and (inflight_bytes > self._options.max_inflight_bytes or self._input.is_tight)
+            )
             or self._requests.unanswered > _UNANSWERED
             or self._outbox.overfull
         )
@@ -291,10 +322,12 @@ class Connection:
                 outbox.add(frame, immediate=self._waiting_since_s is not None)
             elif outbox.hold(frame):
                 self._turns.soon(outbox.flush)
+                if self._waiting_since_s is None:  # Reading may be paused until this response.
+                    self._progress.set()
         if is_closing:
             outbox.close()
+            self._scope.deadline = min(self._scope.deadline, trio.current_time() + _CLOSE_TIMEOUT_S)
 
-    def _sent(self, freed_capacity: bool) -> None:
+    def _has_room(self) -> None:
         self._progress.set()
-        if freed_capacity:
-            self._requests.session.wake()
+        self._requests.session.wake()

@@ -6,13 +6,18 @@ from collections import deque
 from collections.abc import Callable
 from typing import Final
 
+import trio
+
+from chronosdb.node.runtime.budget import STEP_BYTES, Budget, Share
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
 
 #: Deliveries pause while this many bytes are queued.
 _DELIVERY_BYTES: Final = 4 * 1024 * 1024
-#: The target size of one write. Progress is reported after each write.
-_WRITE_BYTES: Final = 256 * 1024
+#: The same while the node's budget is tight.
+_TIGHT_BYTES: Final = 64 * 1024
+#: The size of one write, at most.
+_WRITE_BYTES: Final = STEP_BYTES
 #: An immediate write takes up to this many queued bytes with it.
 _FLUSH_BYTES: Final = 4096
 #: Reading pauses while this many bytes are queued, so a client must read its responses.
@@ -20,10 +25,25 @@ _RESPONSE_BYTES: Final = 16 * 1024 * 1024
 
 
 class Outbox:
-    """A queue of outgoing frames. Invariant: `_nbytes` counts all bytes not yet written."""
+    """A queue of outgoing frames. Invariant: `_nbytes` counts all bytes not yet written.
 
-    def __init__(self, stream: Stream) -> None:
+    A queue of more than `_FLUSH_BYTES` is charged to the node's budget, which calls `evict` to close
+    the connection. `on_room` is called when `has_capacity` may be true again.
+    """
+
+    def __init__(
+        self,
+        stream: Stream,
+        budget: Budget,
+        evict: Callable[[], None],
+        on_room: Callable[[], None],
+    ) -> None:
         self._stream = stream
+        self._budget = budget
+        self._share = Share(budget, evict)
+        self._on_room = on_room
+        #: Whether a sender waits for the queue to shrink.
+        self._refused = False
         self._frames: deque[bytes] = deque()
         self._nbytes = 0
         self._filled = Signal()
@@ -34,19 +54,42 @@ class Outbox:
         #: Whether deliveries are paused because the client may be gone.
         self.held = False
 
-    @property
     def has_capacity(self) -> bool:
-        """Whether the output queue has room for more event deliveries."""
-        return self._nbytes < _DELIVERY_BYTES and not (self.closing or self.held)
+        """Return whether events may be queued for delivery."""
+        return not (self.closing or self.held) and (
+            (self._budget.used <= self._budget.tight and self._nbytes < _DELIVERY_BYTES)
+            or self.has_room()
+        )
+
+    def has_room(self) -> bool:
+        """Return whether the queue and the budget allow more; if not, `on_room` will be called."""
+        budget = self._budget
+        if self._nbytes >= (_TIGHT_BYTES if budget.is_tight else _DELIVERY_BYTES):
+            self._refused = True
+            return False
+        if budget.used >= budget.limit:
+            budget.when_room(self._on_room)
+            return False
+        return True
 
     @property
     def overfull(self) -> bool:
         """Whether the queue is so large that the node should stop reading requests."""
         return self._nbytes > _RESPONSE_BYTES
 
+    @property
+    def is_backed_up(self) -> bool:
+        """Whether the queue has all that it may have while the budget is tight."""
+        return self._nbytes >= _TIGHT_BYTES
+
     def add(self, frame: bytes, *, immediate: bool) -> None:
         """Queue a frame. If `immediate` is set and the queue is short, try to write it all now."""
-        if immediate and self._nbytes < _FLUSH_BYTES and not self._sending:
+        if (
+            immediate
+            and self._nbytes < _FLUSH_BYTES
+            and not self._sending
+            and len(frame) <= _WRITE_BYTES - _FLUSH_BYTES
+        ):
             if self._frames:
                 frame = b"".join((*self._frames, frame))
                 self._frames.clear()
@@ -56,12 +99,16 @@ class Outbox:
                 return
         self._frames.append(frame)
         self._nbytes += len(frame)
+        if self._nbytes > _FLUSH_BYTES:
+            self._share.resize(self._nbytes)
         self._filled.set()
 
     def hold(self, frame: bytes) -> bool:
         """Queue a frame without waking the writer task; return True if `flush` must follow."""
         self._frames.append(frame)
         self._nbytes += len(frame)
+        if self._nbytes > _FLUSH_BYTES:
+            self._share.resize(self._nbytes)
         must_flush, self._is_holding = not self._is_holding, True
         return must_flush
 
@@ -74,6 +121,8 @@ class Outbox:
             if rest := data[self._stream.send_now(data) :]:
                 self._frames.append(rest)
             self._nbytes = len(rest)
+            if self._share.nbytes:
+                self._shrunk()
         if self._frames:
             self._filled.set()
 
@@ -82,26 +131,40 @@ class Outbox:
         self.closing = True
         self._filled.set()
 
-    async def pump(self, on_sent: Callable[[bool], None]) -> None:
-        """Write queued frames to the socket until the queue is closed and empty.
+    async def pump(self, on_sent: Callable[[], None]) -> None:
+        """Write queued frames until the queue is closed and empty, calling `on_sent` after some."""
+        try:
+            while self._frames or not self.closing:
+                if self._frames:
+                    await self._write(b"".join(self._take()))
+                    on_sent()
+                else:
+                    await self._filled.wait()
+        finally:
+            self._share.close()
+            self._frames.clear()
 
-        `on_sent` is called after each write. Its argument is True if the queue was full before the
-        write and now has room.
-        """
-        while self._frames or not self.closing:
-            if not self._frames:
-                await self._filled.wait()
-                continue
-            data = b"".join(self._take())
-            # The last write usually fits into the socket's buffer, and then need not yield.
-            sent = 0 if self._frames else self._stream.send_now(data)
-            if sent < len(data):
-                self._sending = True
-                await self._stream.send_all(memoryview(data)[sent:])
-                self._sending = False
-            was_full = not self.has_capacity
-            self._nbytes -= len(data)
-            on_sent(was_full and self.has_capacity)
+    async def _write(self, data: bytes) -> None:
+        self._sending = True
+        for start in range(0, len(data), _WRITE_BYTES):
+            piece = memoryview(data)[start : start + _WRITE_BYTES]
+            # A write usually fits into the socket's buffer, and the last one then need not yield.
+            if (sent := self._stream.send_now(piece)) < len(piece):
+                await self._stream.send_all(piece[sent:])
+            if self._share.nbytes:
+                self._share.progressed()
+        self._sending = False
+        self._nbytes -= len(data)
+        if self._share.nbytes:
+            self._shrunk()
+        if self._frames:
+            await trio.lowlevel.checkpoint()
+
+    def _shrunk(self) -> None:
+        self._share.resize(self._nbytes if self._nbytes > _FLUSH_BYTES else 0)
+        if self._refused and self._nbytes < _DELIVERY_BYTES:
+            self._refused = False
+            self._on_room()
 
     def _take(self) -> list[bytes]:
         taken: list[bytes] = []

@@ -7,12 +7,14 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, TypeAlias, cast
 
+import trio
 from msgspec.structs import asdict, replace
 
 from chronosdb.node.api.access import ANONYMOUS, Credentials
 from chronosdb.node.api.base_session import Sink, Work
 from chronosdb.node.api.operation import OPERATIONS
 from chronosdb.node.api.service import Service, Session
+from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, ProtocolError
@@ -57,6 +59,8 @@ class Requests:
         self._followed: set[str] = set()
         #: The total size of the publishes that await a response.
         self.inflight_bytes = 0
+        #: Invariant: this budget is charged with `inflight_bytes`.
+        self._input = service.input
         #: The number of requests that await a response.
         self.unanswered = 0
         #: Whether the client sends keepalive pings, so that silence suggests a failure.
@@ -91,6 +95,12 @@ class Requests:
             self._respond(number, m.Failed, error)
             return None
 
+    def close(self) -> None:
+        """End the session. Its queued publishes count only towards their partitions' limits now."""
+        self.session.close()
+        self._input.used -= self.inflight_bytes
+        self._input = Budget()
+
     def _ack(self, ack: m.Ack) -> None:
         self.unanswered += 1
         done = partial(self._respond, ack.request, m.Done)
@@ -113,6 +123,7 @@ class Requests:
         nbytes = len(message.batch)
         self.unanswered += 1
         self.inflight_bytes += nbytes
+        self._input.used += nbytes
         done = partial(self._published, message.request, nbytes)
         submit = self.session.submit_publish
         if type(message) is m.Replace:
@@ -135,6 +146,7 @@ class Requests:
 
     def _published(self, number: int, nbytes: int, result: m.Published | ChronosError) -> None:
         self.inflight_bytes -= nbytes
+        self._input.used -= nbytes
         self._respond(number, m.Published, result)
 
     def leaders_changed(self, topics: frozenset[str]) -> None:
@@ -182,6 +194,8 @@ class Requests:
             self.unanswered -= 1  # A response to the node's own ping.
         elif type(message) in _IMMEDIATE:
             await self._call(message)
+            if isinstance(message, (m.ListTopics, m.DescribeTopic)):
+                await trio.lowlevel.checkpoint()  # One read can bring thousands of these.
         elif isinstance(message, (m.Commit, m.Transact)):
             work = self._transaction(message)
         elif isinstance(message, m.Subscribe):
@@ -201,10 +215,12 @@ class Requests:
     def _transaction(self, message: m.Commit | m.Transact) -> Work:
         size = sum(len(one.batch) for one in message.effects)
         self.inflight_bytes += size
+        self._input.used += size
 
         async def work() -> None:
             await self._call(message)
             self.inflight_bytes -= size
+            self._input.used -= size
 
         return work
 

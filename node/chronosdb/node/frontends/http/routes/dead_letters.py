@@ -128,7 +128,7 @@ class Causes(Output):
     more: bool
 
 
-@routes.get(_LETTERS)
+@routes.get(_LETTERS, bulk=True)
 async def list_dead_letters(call: Call, topic: Name, query: LetterQuery) -> DeadLetterPage:
     """List the dead letters that were neither retried nor purged, by default oldest first."""
 

@@ -80,7 +80,7 @@ class Changed(Output):
     outcome: str
 
 
-@routes.get(_EVENT)
+@routes.get(_EVENT, bulk=True)
 async def get_event(call: Call, topic: Name, message_id: MessageId, query: Lookup) -> Event:
     """Get an event and its state."""
     partition, _, reply = await find_one(call, topic, message_id, query.raw_key())
@@ -104,7 +104,7 @@ async def reschedule_event(
     return await _change(call, topic, message_id, query.raw_key(), NOW if due is None else due)
 
 
-@routes.get(_EVENT_BY_QUERY)
+@routes.get(_EVENT_BY_QUERY, bulk=True)
 async def get_event_by_query(call: Call, topic: Name, query: TargetLookup) -> Event:
     """Get an event and its state. Any id is safe in the query."""
     return await get_event(call, topic, query.message_id, query)

@@ -91,7 +91,7 @@ class Count(Output):
     count: int
 
 
-@routes.get("/topics/{topic}/events")
+@routes.get("/topics/{topic}/events", bulk=True)
 async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage:
     """List the pending events due in [start, end), in order of due time."""
     partitions = await call.partitions(Action.READ, topic)

@@ -70,7 +70,7 @@ class ReplayedPage(Output):
     next: str | None
 
 
-@routes.get("/topics/{topic}/replay")
+@routes.get("/topics/{topic}/replay", bulk=True)
 async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
     """Read the events that were stored when the first page was requested, in any state.
 

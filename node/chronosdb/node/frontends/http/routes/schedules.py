@@ -115,7 +115,7 @@ class SchedulePage(Output):
     next: str | None
 
 
-@routes.get("/schedules")
+@routes.get("/schedules", bulk=True)
 async def list_schedules(call: Call, query: ScheduleQuery) -> SchedulePage:
     """List the schedules that the caller may read, by name."""
     page = await call.session.list_schedules(query.cursor)

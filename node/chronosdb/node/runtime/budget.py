@@ -1,0 +1,206 @@
+"""A node-wide limit on the memory that is held for clients, such as output that they have not read.
+
+The limit is kept in three stages, so that a client that keeps up is served throughout:
+
+1. Above a quarter, the budget is *tight*: each holder takes only a little more.
+2. At the limit it is *full*: work that needs memory waits, in order of arrival. Pages stop earlier,
+   which leaves room for consumers.
+3. While any work waits, holders that make no progress are evicted, the largest first.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from typing import Final
+
+import trio
+
+from chronosdb.node.runtime.signal import Signal
+
+logger = logging.getLogger(__name__)
+
+#: A holder makes progress by moving this many bytes, or all that it has.
+STEP_BYTES: Final = 256 * 1024
+_STALLED_S: Final = 2.0
+#: The memory that is set aside for a response while it is built.
+_RESPONSE_BYTES: Final = 6 * 1024 * 1024
+#: A response that takes longer is waiting for something else, and must not hold up the others.
+_BUILD_S: Final = 1.0
+_CHECK_S: Final = 0.1
+_LOG_S: Final = 10.0
+#: Callbacks that are woken together. They take their memory before the next ones are woken.
+_WAKES: Final = 16
+
+
+@dataclass(slots=True)
+class _Lane:
+    """The responses of one priority that are being built, or wait for that."""
+
+    limit: int
+    #: When each was admitted, oldest first.
+    building: dict[trio.Event, float] = field(default_factory=dict)
+    waiting: dict[trio.Event, None] = field(default_factory=dict)
+
+    def has_room(self, used: int) -> bool:
+        return used + len(self.building) * _RESPONSE_BYTES < self.limit
+
+
+class Budget:
+    """One node's memory for one purpose. Work that has to wait needs `run`."""
+
+    def __init__(self, limit: int = sys.maxsize, setting: str = "") -> None:
+        self.limit = limit
+        #: The budget is tight while `used` exceeds this.
+        self.tight = limit // 4
+        #: Memory that cannot be evicted is added to this directly; the rest through a `Share`.
+        self.used = 0
+        self.evictions = 0
+        self.setting = setting
+        #: Ordered sets: the shares that hold memory, and the callbacks that wait for room.
+        self.shares: dict[Share, None] = {}
+        self._callbacks: dict[Callable[[], None], None] = {}
+        self._urgent, self._pages = _Lane(limit), _Lane(limit - limit // 4)
+        self._changed = Signal()
+        self._log_at_s = -math.inf
+
+    @property
+    def is_tight(self) -> bool:
+        """Whether holders should take as little as they can."""
+        return self.used > self.tight
+
+    def when_room(self, wake: Callable[[], None]) -> None:
+        """Call `wake` once, when the budget is no longer full."""
+        if not self._callbacks:
+            self._changed.set()
+        self._callbacks[wake] = None
+
+    async def turn(self, *, urgent: bool = False) -> AbstractContextManager[None]:
+        """Wait until a large response may be built, and return the context in which to build it.
+
+        The caller must charge the response to a share before, or soon after, the context ends.
+        """
+        lane, ticket = self._urgent if urgent else self._pages, trio.Event()
+        if not lane.waiting and lane.has_room(self.used):
+            lane.building[ticket] = trio.current_time()
+        else:
+            lane.waiting[ticket] = None
+            self._changed.set()
+            try:
+                await ticket.wait()
+            except BaseException:
+                lane.waiting.pop(ticket, None)
+                lane.building.pop(ticket, None)
+                raise
+        return self._building(lane, ticket)
+
+    def freed(self) -> None:
+        """Let waiting work use memory that was given back."""
+        if self._callbacks or self._urgent.waiting or self._pages.waiting:
+            self._changed.set()
+
+    def exceeded(self) -> None:
+        """Start evicting, because memory was taken that could not wait."""
+        self._changed.set()
+
+    async def run(self) -> None:
+        """Admit waiting work and evict stalled holders, until cancelled."""
+        check_at_s = 0.0
+        while True:
+            await self._changed.wait()
+            while self._admit():
+                if trio.current_time() >= check_at_s:
+                    self._evict()
+                    check_at_s = trio.current_time() + _CHECK_S
+                with trio.move_on_at(check_at_s):
+                    await self._changed.wait()
+
+    @contextmanager
+    def _building(self, lane: _Lane, ticket: trio.Event) -> Iterator[None]:
+        try:
+            yield
+        finally:
+            lane.building.pop(ticket, None)
+            self.freed()
+
+    def _admit(self) -> bool:
+        """Start what there is room for. Return whether the budget still needs attention."""
+        now_s = trio.current_time()
+        if self._callbacks and self.used < self.limit:
+            for wake in list(islice(self._callbacks, _WAKES)):
+                del self._callbacks[wake]
+                wake()
+            self._changed.set()
+        for lane in (self._urgent, self._pages):
+            lane.building = {t: s for t, s in lane.building.items() if now_s - s < _BUILD_S}
+            while lane.waiting and lane.has_room(self.used):
+                ticket = next(iter(lane.waiting))
+                del lane.waiting[ticket]
+                lane.building[ticket] = now_s
+                ticket.set()
+        waiting = self._callbacks or self._urgent.waiting or self._pages.waiting
+        return bool(waiting) or self.used > self.limit
+
+    def _evict(self) -> None:
+        """Evict stalled holders until half of the budget is free."""
+        if self.used <= self.limit // 2:
+            return
+        since_s = trio.current_time() - _STALLED_S
+        stalled = [share for share in self.shares if share.progress_s <= since_s]
+        for share in sorted(stalled, key=lambda share: -share.nbytes):
+            if self.used <= self.limit // 2:
+                break
+            self.evictions += 1
+            share.close()
+            share.evict()
+        if stalled and since_s >= self._log_at_s:
+            self._log_at_s = since_s + _LOG_S
+            logger.warning(
+                "%s is used up: dropping connections and replays that made no progress for %g s",
+                self.setting,
+                _STALLED_S,
+            )
+
+
+class Share:
+    """The part of a budget that one holder uses. `evict` must make the holder free it soon."""
+
+    __slots__ = ("_budget", "_closed", "evict", "nbytes", "progress_s")
+
+    def __init__(self, budget: Budget, evict: Callable[[], None]) -> None:
+        self._budget = budget
+        self._closed = False
+        self.evict = evict
+        self.nbytes = 0
+        self.progress_s = 0.0
+
+    def resize(self, nbytes: int) -> None:
+        """Set how much memory the holder has."""
+        budget, before = self._budget, self.nbytes
+        if self._closed or nbytes == before:
+            return
+        self.nbytes = nbytes
+        budget.used += nbytes - before
+        if not before:
+            budget.shares[self] = None
+            self.progressed()
+        elif not nbytes:
+            del budget.shares[self]
+        if nbytes < before:
+            budget.freed()
+        elif budget.used > budget.limit >= budget.used - nbytes + before:
+            budget.exceeded()
+
+    def progressed(self) -> None:
+        """Record that the holder's client has moved `STEP_BYTES`."""
+        self.progress_s = trio.current_time()
+
+    def close(self) -> None:
+        """Give the memory back for good."""
+        self.resize(0)
+        self._closed = True
