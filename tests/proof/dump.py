@@ -174,6 +174,7 @@ def _carry(record: Record) -> dict[str, Any]:
         "published_ms": published,
         "due_now": carry.due_ms.tolist(),
         "pending": carry.pending.astype(int).tolist(),
+        "cancelled": carry.cancelled.astype(int).tolist(),
         **_events(carry.batch),
     }
 

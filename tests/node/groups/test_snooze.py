@@ -11,7 +11,7 @@ G = "/topics/t/groups/g"
 TWICE = {"max_attempts": 2, "backoff_ms": 100}
 
 
-@pytest.mark.parametrize("mode", ["ordered", "shared", "keyed"])
+@pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
 async def test_only_counted_nacks_use_attempts_even_after_a_crash(autojump_clock, mode):
     async with topic_broker(autojump_clock, topic=TWICE) as (node, _):
         for counts in (False, True, False, False, True):

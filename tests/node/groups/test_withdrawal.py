@@ -34,7 +34,7 @@ async def drained(db, group="g", **options):
         return await drain(events)
 
 
-@pytest.mark.parametrize("mode", ["ordered", "shared", "keyed"])
+@pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
 @pytest.mark.parametrize("members", ["never", "away", "buffering"])
 async def test_only_the_withdrawn_event_is_left_out(autojump_clock, mode, members):
     async with on_one_node(autojump_clock) as db:

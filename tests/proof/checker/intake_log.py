@@ -68,6 +68,7 @@ def _carry(tables: Tables, observation: Observation, log: int) -> None:
         ts=seen["published_ms"],
         due_now=seen["due_now"],
         pending=seen["pending"],
+        cancelled=seen.get("cancelled", 0),
         **_events(tables, observation, log),
     )
 

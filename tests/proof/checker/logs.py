@@ -92,8 +92,10 @@ class Events:
             self.due_now[at] = rows[now][order]
         self.line[carried["offset"] - base] = 0
         self.line[stored["offset"] - base] = stored["line"]
-        # A carried event that is not pending has fired, possibly in a deleted segment.
-        self.fired_line[carried["offset"][carried["pending"] == 0] - base] = 0
+        # A carried event that is not pending has ended, possibly in a deleted segment.
+        is_cancelled = carried["cancelled"] != 0
+        self.fired_line[carried["offset"][(carried["pending"] == 0) & ~is_cancelled] - base] = 0
+        self.cancelled_line[carried["offset"][is_cancelled] - base] = 0
 
     def rows(self) -> Rows:
         """Return every event in the log, in offset order."""

@@ -159,7 +159,16 @@ class Tables:
     #: Events that retention carried to the end of the log. `ts` is the original publish time.
     carried: Table = field(
         default_factory=lambda: Table(
-            "line", "row", "log", "offset", "ts", "letter", "due_now", "pending", *_EVENT
+            "line",
+            "row",
+            "log",
+            "offset",
+            "ts",
+            "letter",
+            "due_now",
+            "pending",
+            "cancelled",
+            *_EVENT,
         )
     )
     #: Group snapshots: the cursor with an empty range, then one row per settled range above it.
