@@ -29,6 +29,7 @@ POLL_MS: Final = 2000
 #: The viewers poll in every second period of this length, so that noise affects both kinds alike.
 PERIOD_MS: Final = 2 * POLL_MS
 TIMELINE: Final = "/api/v1/timeline"
+HISTORY: Final = "/api/v1/history"
 
 
 def piece(
@@ -65,7 +66,7 @@ def _check_counts(http: str, count: int) -> None:
 
 def _first_screen(http: str) -> Figures:
     """Let each viewer fetch everything that a browser with an empty cache does, three times."""
-    paths = [*(route.path for route in dashboard.routes()), "/api/v1/whoami", TIMELINE]
+    paths = [*(route.path for route in dashboard.routes()), "/api/v1/whoami", TIMELINE, HISTORY]
     rounds = _view(http, paths, [now_ms() + n * POLL_MS for n in range(3)])
     return {"first screen ms": median(ms for one in rounds for ms in one)}
 
@@ -77,7 +78,7 @@ def _lateness(lab: Lab, node: NodeProcess, http: str, rate: int, span_ms: int) -
         return (time_ms - ahead.due_ms) // PERIOD_MS % 2 == 1
 
     starts_ms = range(ahead.due_ms, ahead.due_ms + span_ms, POLL_MS)
-    rounds = _view(http, [TIMELINE], list(filter(is_watched, starts_ms)))
+    rounds = _view(http, [TIMELINE, HISTORY], list(filter(is_watched, starts_ms)))
     receipts = ahead.result()
     late_ms: dict[bool, list[float]] = {False: [], True: []}
     for due_ms, late in zip(receipts.due_ms, receipts.late_ms(), strict=True):

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import os
 import re
 import shutil
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack
@@ -54,7 +56,8 @@ def site(request, tmp_path_factory):
             for n, peer in enumerate(peers)
         ],
     }[getattr(request, "param", "standalone")]
-    options[0] += ["--http", http]
+    options[0] += ["--http", http, "--webhook-allow", "http://127.0.0.1:*"]
+    options[0] += ["--webhook-allow-net", "127.0.0.1/32"]
     with ExitStack() as stack, ThreadPoolExecutor() as starters:
 
         def start(own):
@@ -82,6 +85,20 @@ def page(browser, site):
         page.on("request", lambda sent: sent.url.startswith(site.url) or faults.append(sent.url))
         yield page
     assert faults == []
+
+
+@pytest.fixture
+def endpoint():
+    """Hold a port for a webhook that has no events to send."""
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        yield f"http://127.0.0.1:{server.getsockname()[1]}/"
+
+
+def raised(error):
+    """Return an exception with a traceback."""
+    with pytest.raises(type(error)):
+        raise error
+    return error
 
 
 def log_in(page, view, token=ADMIN_TOKEN):
@@ -156,6 +173,37 @@ def test_retry_the_dead_letters_of_one_cause(page, site):
         retried = [event.message_id for _, event in zip(range(2), events, strict=False)]
     assert retried == ["failed-0", "failed-2"]
     act(page, "Purge all", "Purge 1 dead letter?", "No dead letters")
+
+
+def test_from_a_failure_to_its_traceback_then_pause_retry_and_resume(page, site):
+    db = site.db
+    db.create_topic("letters", backoff_ms=HOUR_MS, backoff_max_ms=HOUR_MS)
+    db.publish("letters", "", message_id="welcome")
+    with db.consume("letters", group="sender") as events:
+        error = raised(RuntimeError(f"{MARKUP}\nsecond line"))
+        next(iter(events)).nack(reason=f"RuntimeError: {MARKUP}", error=error)
+        log_in(page, "group?topic=letters&name=sender")
+        see(page, re.compile(f"^{os.getpid()}$"))
+        page.get_by_role("link", name="welcome").click()
+        see(page, "Attempt 2 is due in")
+        traceback = page.inner_text("pre.traceback")
+        assert 'test_dashboard.py", line' in traceback
+        assert traceback.rstrip().endswith(f"RuntimeError: {MARKUP}\nsecond line")
+        assert page.locator("main img, body script").count() == 0
+
+        page.get_by_role("link", name="sender").click()
+        act(page, "Pause", "Pause 1 group?", "Paused 1 group", reason=MARKUP)
+        page.locator(".notice", has_text=MARKUP).wait_for()
+        act(page, "Retry now", "Retry 1 event?", "Retried 1 event")
+        [outcome] = db.story("letters", "welcome").groups
+        assert outcome.state != "running"
+        assert (outcome.next_ts or 0) <= now_ms()
+        act(page, "Resume", "Resume 1 group?", "Resumed 1 group")
+        event = next(iter(events))
+        assert (event.message_id, event.attempt) == ("welcome", 2)
+        event.ack()
+    page.goto("#/event?topic=letters&id=welcome")
+    see(page, "The group has handled it")
 
 
 def test_markup_stays_text(page, site):
@@ -252,8 +300,12 @@ def test_no_view_is_wider_than_the_window(page, site, width):
         "groups": "Highest lag first",
         "dead-letters": "Newest first",
         "cluster": "in sync",
+        "webhooks": "No webhooks",
+        "topic": "max_attempts",
+        "group": "Limits and retry policy",
+        "event": "It became a dead letter",
     }.items():
-        page.goto(f"#/{view}?topic={topic}")
+        page.goto(f"#/{view}?topic={topic}&id=failed-0&name={'g' if view == 'group' else topic}")
         see(page, text)
         cut_off = "all => all.filter(one => one.getBoundingClientRect().right > innerWidth).length"
         assert page.locator("nav a, button, .card").evaluate_all(cut_off) == 0, view
@@ -376,6 +428,69 @@ def test_the_failure_rate_covers_the_time_before_anyone_watched(page, site):
 
 
 @pytest.mark.soak
+def test_a_story_and_its_letter_link_to_each_other(page, site):
+    site.db.create_topic("dead", partitions=3, max_attempts=1)
+    site.db.publish("dead", "", message_id="d", key="k")
+    with site.db.consume("dead", group="g") as events:
+        next(iter(events)).nack(reason="KeyError: x", error=raised(KeyError(MARKUP)))
+    log_in(page, "event?topic=dead&id=d")
+    page.get_by_role("link", name="Open the letter").click()
+    see(page, "Was due")
+    assert "<script>alert(2)</script>" in page.inner_text("pre.traceback")
+    see(page, "No headers")
+    page.get_by_role("link", name="dead", exact=True).click()
+    see(page, "KeyError at test_dashboard.py:")
+    page.go_back()
+    page.get_by_role("link", name="The event's story").click()
+    see(page, "It became a dead letter")
+    act(page, "Retry", "Retry 1 dead letter?", "No handler has started it yet")
+
+
+@pytest.mark.soak
+def test_create_a_fair_group_limit_it_and_withdraw_its_event(page, site):
+    site.db.create_topic("jobs")
+    log_in(page, "groups?topic=jobs")
+    page.get_by_role("button", name="New group").click()
+    page.get_by_label("Mode").select_option("fair")
+    submit(page, None, "Create", "Consumer group of jobs", name="tenants")
+    submit(page, "Change", "Save", "Add a unit to 90", rate="2.5", ack_timeout_ms="90")
+    submit(page, None, "Save", "1m30s", ack_timeout_ms="90s", concurrency="4")
+    submit(page, "Change", "Save", "Updated tenants", concurrency="")
+    page.locator("dialog").wait_for(state="detached")
+    [group] = site.db.groups("jobs")
+    limits = group.controls.rate, group.controls.concurrency, group.controls.ack_timeout_ms
+    assert (group.mode, *limits) == ("fair", 2.5, None, 90_000)
+    site.db.publish("jobs", "", message_id="j")
+    page.goto("#/event?topic=jobs&id=j")
+    act(page, "Withdraw", "Withdraw 1 event?", "It was withdrawn")
+
+
+@pytest.mark.soak
+def test_a_webhooks_life_and_its_secret_shown_once(page, site, endpoint):
+    site.db.create_topic("calls")
+    url = f"{endpoint}?<script>alert(1)</script>"
+    log_in(page, "webhooks?topic=calls")
+    unlisted = endpoint.replace("127.0.0.1", "localhost")
+    submit(page, "New webhook", "Create", "--webhook-allow", group="w", url=unlisted)
+    submit(page, None, "Create", "It is not shown again", url=url, concurrency="3")
+    secrets = [page.inner_text("pre.secret")]
+    page.get_by_role("button", name="Close").click()
+    submit(page, "Change", "Save", "1m30s", timeout_ms="90s")
+    submit(page, "Rotate the secret", "Rotate", "It is not shown again")
+    secrets.append(page.inner_text("pre.secret"))
+    page.keyboard.press("Escape")
+    see(page, "the previous one signs until")
+    assert len({secret for secret in secrets if secret.startswith("whsec_")}) == 2
+    kept = page.evaluate("JSON.stringify([sessionStorage, localStorage, location.href])")
+    assert "whsec_" not in page.content() + kept
+    assert page.locator("main img, body script").count() == 0
+    page.keyboard.press("7")
+    page.get_by_role("link", name="w", exact=True).click()
+    act(page, "Delete", "Delete 1 webhook?", "No webhooks")
+    assert site.db.groups("calls") == []
+
+
+@pytest.mark.soak
 def test_empty_denied_offline_and_revoked_states(page, site):
     log_in(page, "timeline", site.db.auth.create_user("ann", ["describe:few"]).token)
     see(page, "No topics yet")
@@ -413,5 +528,6 @@ def test_a_bar_leads_by_keyboard_to_its_events_on_all_nodes(page, site):
     act(page, "Fire all now", "Fire 30 events?", "Fired 30 events")
     page.keyboard.press("1")
     see(page, re.compile(r"^5 pending events"))
+    see(page, re.compile(r"^published[\d.]+$"))
     page.keyboard.press("6")
     see(page, ": in sync")

@@ -38,3 +38,7 @@ NODE = """TypeError: x is undefined
 )
 def test_a_cause_is_the_type_and_the_innermost_place_in_the_application(reason, traceback, cause):
     assert cause_of(reason, traceback) == cause
+
+
+def test_the_type_and_place_that_a_client_names_take_precedence():
+    assert cause_of("late", PYTHON, "Timeout", "/srv/v7/a.py:3 in f") == "Timeout at a.py:3 in f"

@@ -19,22 +19,24 @@ _LIBRARY: Final = re.compile(
     r"(site|dist)-packages|node_modules|[\\/](lib[\\/]python3[.\d]*|Lib|chronosdb[\\/]client)[\\/]"
     r"|^node:|^<"
 )
+#: Left out, because it differs between deployments of the same code.
+_DIRECTORY: Final = re.compile(r"^.*[\\/]")
 #: Python prints the exception that was raised last after these words.
 _CHAINED: Final = re.compile(r"^(?:During handling of|The above exception).*:$", re.MULTILINE)
 
 
-def cause_of(reason: str, traceback: str = "") -> str:
+def cause_of(reason: str, traceback: str = "", error_type: str = "", error_place: str = "") -> str:
     """Return a label that failures of one kind share, such as "KeyError at mail.py:12 in send".
 
-    Without a traceback, the place is looked for in the reason.
+    A client that names no type or place may still have put a stack into its traceback or reason.
     """
     first, _, rest = reason.strip().partition("\n")
     if first.startswith("Traceback ("):
         first = rest.rpartition("\n")[2]
     first = first[:_LINE_CHARS]
     kind = found[0] if (found := _TYPE.match(first)) else _DETAIL.sub("…", first.partition(": ")[0])
-    place = _place(traceback or rest)
-    return kind[:_KIND_CHARS] + (place and f" at {place}")
+    place = _DIRECTORY.sub("", error_place or _place(traceback or rest))
+    return (error_type or kind[:_KIND_CHARS]) + (place and f" at {place}")
 
 
 def _place(traceback: str) -> str:
@@ -45,5 +47,4 @@ def _place(traceback: str) -> str:
     if not frames:
         return ""
     frame = next((one for one in frames if not _LIBRARY.search(one["file"])), frames[0])
-    file = frame["file"].replace("\\", "/").rpartition("/")[2]
-    return f"{file}:{frame['line']}" + (f" in {frame['name']}" if frame["name"] else "")
+    return f"{frame['file']}:{frame['line']}" + (f" in {frame['name']}" if frame["name"] else "")

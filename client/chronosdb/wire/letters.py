@@ -76,7 +76,9 @@ class Letter(NamedTuple):
     @property
     def cause(self) -> str:
         """The exception type and place of the failure, or ""."""
-        return cause_of(self.failure.reason) if self.failure else ""
+        if (failure := self.failure) is None:
+            return ""
+        return cause_of(failure.reason, failure.traceback, failure.error_type, failure.error_place)
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,10 +16,13 @@ def totals(periods):
 async def test_any_node_counts_each_attempt_once_and_reports_a_lost_share(autojump_clock):
     async with cluster_api(autojump_clock, max_attempts=2, backoff_ms=1) as (api, nodes):
         await publish(api, 9)
-        for verb, count in (("ack", 6), ("nack", 3), ("nack", 3)):
+        steps = ("ack", 6, {}), ("nack", 2, {"counts": False}), ("nack", 6, {})
+        for verb, count, options in steps:
             for _ in range(count):
                 [event] = (await api.post("/topics/t/groups/g/pull", limit=1, wait=5))["events"]
-                await api.post(f"/topics/t/groups/g/{verb}", 204, receipts=[event["receipt"]])
+                await api.post(
+                    f"/topics/t/groups/g/{verb}", 204, receipts=[event["receipt"]], **options
+                )
         await trio.sleep(12)
         for _ in nodes.running:
             found = await api.get("/history", topic="t")

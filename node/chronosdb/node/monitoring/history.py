@@ -109,8 +109,7 @@ class Histories:
 
     async def read(self, topics: list[int] | None) -> History:
         """Return the cluster's history of the topics with these ids, or of all."""
-        if not self._fanout.standalone:
-            require_level(self._metadata.view, FeatureLevel.V2, "the history")
+        require_level(self._metadata.view, FeatureLevel.V2, "the history")
         responses = await self._fanout.request_all(f.ReportHistory(topics), f.HistoryReport)
         reports = [one for one in responses.values() if isinstance(one, f.HistoryReport)]
         now_ms = self._now_ms()
@@ -156,11 +155,12 @@ class Histories:
 
 
 def _row(counters: Counters, topic: str) -> list[int]:
-    settled = counters.settled
     # A dead letter that is retried counts as acked in its own topic, which is no success.
-    acked = 0 if topic.endswith(SUFFIX) else settled[SettleReason.ACKED]
-    failed = counters.retried + settled[SettleReason.DEAD_LETTERED]
-    return [counters.published, counters.fired, acked, failed, *counters.lateness_ms.counts]
+    acked = 0 if topic.endswith(SUFFIX) else counters.settled[SettleReason.ACKED]
+    return [
+        *_Counts(counters.published, counters.fired, acked, counters.failed),
+        *counters.lateness_ms.counts,
+    ]
 
 
 def _sample(end_ms: int, growth: dict[int, list[int]]) -> _Sample:

@@ -66,6 +66,8 @@ class Counters:
     delivered: int = 0
     #: Deliveries that failed and are tried again.
     retried: int = 0
+    #: Failures that used an attempt, the last one included. Needs feature level 2.
+    failed: int = 0
     #: Events carried forward by retention.
     carried: int = 0
     #: Bytes of deleted segments.
@@ -92,6 +94,8 @@ class Counters:
                 self.settled[_REASONS[settle.reason]] += sum(runs[1::2]) - sum(runs[::2])
             case Kind.RETRY:
                 self.retried += len(records.read_retries(record).positions) // 8
+            case Kind.FAILURE if (note := records.read_failure(record)).counts:
+                self.failed += sum(stop - start for start, stop in records.unpack_runs(note.runs))
             case Kind.CARRY:
                 self.carried += Carry(record).count
             case Kind.CANCEL:

@@ -12,6 +12,7 @@ import { schedule, schedules } from "./schedules.js";
 import { setTicks, tickedIn } from "./selection.js";
 import { timeline } from "./timeline.js";
 import { topic } from "./topics.js";
+import { webhook, webhooks } from "./webhooks.js";
 import {
   empty,
   failure,
@@ -38,6 +39,8 @@ const VIEWS = new Map(
     schedules: { title: "Schedules", load: schedules, everyMs: 5000 },
     schedule: { title: "Schedule", load: schedule, everyMs: 5000, parent: "schedules" },
     cluster: { title: "Cluster", load: cluster, everyMs: 5000 },
+    webhooks: { title: "Webhooks", load: webhooks, everyMs: 5000 },
+    webhook: { title: "Webhook", load: webhook, everyMs: 2000, parent: "webhooks" },
   }),
 );
 const MISSING = {
@@ -115,6 +118,7 @@ function show(content) {
   setTicks(main, ticked);
   if (!isLoaded) {
     for (const form of main.querySelectorAll("form")) form.reset();
+    for (const one of main.querySelectorAll("details")) one.open = "open" in one.dataset;
     for (const option of main.querySelectorAll("option")) option.selected = option.defaultSelected;
   }
   main.ariaBusy = false;

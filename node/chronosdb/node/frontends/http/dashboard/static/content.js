@@ -21,20 +21,22 @@ export const keyLink = (topic, event) =>
 /** The event that was fetched last. Its payload is not fetched again while its page refreshes. */
 let known = {};
 
-/** Get an event with the part of its payload that a page shows. */
-export async function fetchEvent(topic, params) {
-  const identify = (event) => [topic, event.partition, event.offset, event.published_ts].join();
+/** Get an event, or its "story", with the part of its payload that a page shows. */
+export async function fetchEvent(topic, params, route = "event") {
+  const identify = (event) =>
+    [topic, event.partition, event.offset, event.published_ts, event.payload_bytes].join();
   if (known.id === params.id) {
-    const { state, schedule_ts, ...event } = await read(topic, params, 0);
-    if (identify(event) === known.identity) return { ...known.event, state, schedule_ts };
+    const event = await read(topic, params, 0, route);
+    if (identify(event) === known.identity) return { ...event, ...known.content };
   }
-  const event = await read(topic, params, PAYLOAD_BYTES);
-  known = { id: params.id, identity: identify(event), event };
+  const event = await read(topic, params, PAYLOAD_BYTES, route);
+  const { payload, payload_base64 } = event;
+  known = { id: params.id, identity: identify(event), content: { payload, payload_base64 } };
   return event;
 }
 
-const read = (topic, params, max_payload) =>
-  get(path`/topics/${topic}/event`, { message_id: params.id, ...keyOf(params), max_payload });
+const read = (topic, params, max_payload, route = "event") =>
+  get(path`/topics/${topic}/${route}`, { message_id: params.id, ...keyOf(params), max_payload });
 
 /** Show [name, value] pairs about an event or schedule, and its headers and payload. */
 export function details(event, pairs, topic) {

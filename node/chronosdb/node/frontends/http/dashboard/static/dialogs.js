@@ -85,12 +85,14 @@ export async function confirm(action) {
   }
 
   async function run(fields) {
-    const { count, skipped, more } = await repeat(
-      (resume) => action.run(resume, fields),
-      action.done,
-    );
+    const {
+      count,
+      skipped,
+      more,
+      note = "",
+    } = await repeat((resume) => action.run(resume, fields), action.done);
     const skips = skipped ? ` Skipped ${number(skipped)}.` : "";
-    return `${action.done} ${plural(count, noun)}.${skips}${more ? " Stopped early." : ""}`;
+    return `${action.done} ${plural(count, noun)}.${note}${skips}${more ? " Stopped early." : ""}`;
   }
 
   submit.disabled = true;

@@ -33,6 +33,7 @@ export function patch(parent, fresh) {
 }
 
 function update(element, next) {
+  if (element.localName === "details") next.open = element.open;
   for (const name of element.getAttributeNames()) {
     if (!next.hasAttribute(name)) element.removeAttribute(name);
   }

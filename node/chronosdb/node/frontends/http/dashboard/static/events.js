@@ -1,6 +1,6 @@
 // Lists and searches events, shows one, and cancels, reschedules or fires them.
 
-import { eachTopic, get, overview, path, query, request, topicIn } from "./api.js";
+import { eachTopic, get, nullIf, overview, path, query, request, topicIn } from "./api.js";
 import {
   PREVIEW_BYTES,
   details,
@@ -15,9 +15,9 @@ import { h } from "./dom.js";
 import { content, inputTime, moment, plural } from "./format.js";
 import { dueTime, publishButton, timeFields } from "./publish.js";
 import { eachRow, selectable } from "./selection.js";
+import { stateBadge, story } from "./story.js";
 import { dueOn } from "./timeline.js";
 import {
-  badge,
   button,
   card,
   empty,
@@ -51,6 +51,13 @@ const RESCHEDULE = {
   done: "Rescheduled",
   effect: "Give either a delay or a time. A time in the past fires at once.",
 };
+const WITHDRAW = {
+  verb: "Withdraw",
+  done: "Withdrew",
+  isFinal: true,
+  effect:
+    "Groups that have not started an event never get it. One that all have started is skipped.",
+};
 const CANCEL = {
   verb: "Cancel",
   done: "Cancelled",
@@ -58,10 +65,10 @@ const CANCEL = {
   effect: "A cancelled event never fires. This cannot be undone.",
 };
 
-/** A fired event may still have failed, so its badge is neutral. */
-const stateBadge = ({ state }) => badge(state, state === "pending" ? "info" : "plain");
-const targetOf = (topic, event) =>
-  path`/topics/${topic}/event` + query({ message_id: event.message_id, ...keyOf(event) });
+const targetOf = (topic, event, options) =>
+  path`/topics/${topic}/event` +
+  query({ message_id: event.message_id, ...keyOf(event), ...options });
+const placeOf = (topic) => (event) => `${topic}/${event.partition}/${event.offset}`;
 
 export async function events(params) {
   const data = await overview();
@@ -240,18 +247,35 @@ const columns = (topic, state = ["State", stateBadge]) => [
 ];
 
 const firedTable = (topic, rows) =>
-  table(rows, columns(topic, ["Fired", (event) => fromNow(event.fired_ts)]));
-
-const pendingTable = (topic, rows) =>
   selectable(
     rows,
-    columns(topic),
-    (event) => `${topic}/${event.partition}/${event.offset}`,
+    columns(topic, ["Fired", (event) => fromNow(event.fired_ts)]),
+    placeOf(topic),
     (ticked) =>
-      actions(" selected", (change, pressed) => ({
-        subject: `The selected events in ${topic}`,
-        ...eachRow(ticked(pressed), (event, fields) => changeOne(topic, event, change(fields))),
-      })),
+      withdrawButton("Withdraw selected", topic, `The selected events in ${topic}`, ticked),
+  );
+
+const withdrawButton = (label, topic, subject, chosen) =>
+  button(
+    label,
+    (press) =>
+      confirm({
+        ...WITHDRAW,
+        noun: "event",
+        subject,
+        ...eachRow(chosen(press.target), (event) =>
+          request("DELETE", targetOf(topic, event, { queued: true })),
+        ),
+      }),
+    "danger",
+  );
+
+const pendingTable = (topic, rows) =>
+  selectable(rows, columns(topic), placeOf(topic), (ticked) =>
+    actions(" selected", (change, pressed) => ({
+      subject: `The selected events in ${topic}`,
+      ...eachRow(ticked(pressed), (event, fields) => changeOne(topic, event, change(fields))),
+    })),
   );
 
 /** Move an event to the time `when`, or cancel it if that is null. */
@@ -260,7 +284,11 @@ const changeOne = (topic, event, when) =>
 
 export async function event(params) {
   const { topic, id } = params;
-  const found = await fetchEvent(topic, params);
+  // During a rolling upgrade there are no stories yet.
+  const found =
+    (await fetchEvent(topic, params, "story").catch(nullIf(409))) ??
+    (await fetchEvent(topic, params));
+  const isQueued = found.groups?.some(({ state }) => state === "waiting");
   const tools = actions("", (change) => ({
     subject: `${id} in ${topic}`,
     run: (_resume, fields) => changeOne(topic, found, change(fields)),
@@ -270,12 +298,15 @@ export async function event(params) {
       [h("bdi", {}, id), " ", stateBadge(found)],
       ["Event in ", link(topic, "events", { topic })],
       found.state === "pending" && tools,
+      isQueued && withdrawButton("Withdraw", topic, `${id} in ${topic}`, () => [found]),
     ),
+    h("div.story", {}, story(topic, found)),
     details(
       found,
       [
         ["Due", time(found.schedule_ts)],
         ["Published", time(found.published_ts)],
+        ...(found.fired_ts ? [["Fired", time(found.fired_ts)]] : []),
         ["Expires", found.expires_ts ? time(found.expires_ts) : muted("never")],
         ["Key", keyLink(topic, found)],
         ["Partition", found.partition],

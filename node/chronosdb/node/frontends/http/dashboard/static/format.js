@@ -83,3 +83,23 @@ export function content(event, field) {
   const bytes = [...atob(event[`${field}_base64`] ?? "")];
   return event[field] ?? bytes.map((c) => c.charCodeAt(0).toString(16).padStart(2, "0")).join(" ");
 }
+
+/** Format a setting as text that a node accepts, without rounding. It is "" for no value. */
+export function settingText(name, value) {
+  if (value === null || value === undefined) return "";
+  if (!name.endsWith("_ms")) return String(value);
+  const rest = value % 1000;
+  return (
+    (value > rest ? duration(value - rest, 4).replaceAll(" ", "") : "") +
+    (rest || !value ? `${rest}ms` : "")
+  );
+}
+
+/** Convert a setting that was typed for a request. It is null if the text is empty. */
+export function settingValue(name, text) {
+  if (!text.trim()) return null;
+  if (!/^\s*[\d.]+\s*$/.test(text) || Number.isNaN(Number(text))) return text.trim();
+  if (name.endsWith("_ms") && Number(text))
+    throw new Error(`Add a unit to ${text}, as in 30s or 5m.`);
+  return Number(text);
+}

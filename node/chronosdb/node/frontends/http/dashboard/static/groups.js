@@ -1,7 +1,10 @@
-// Consumer groups with their lag, and one group's partitions and members.
+// Consumer groups with their lag, and one group's events, members and partitions.
 
 import { eachTopic, get, overview, path } from "./api.js";
+import { controlsCard, newGroupButton, pauseButton, pauseNotice } from "./controls.js";
+import { h } from "./dom.js";
 import { duration, number, plural, sum } from "./format.js";
+import { unfinished } from "./unfinished.js";
 import {
   badge,
   card,
@@ -10,6 +13,7 @@ import {
   figures,
   heading,
   link,
+  linkButton,
   meter,
   mono,
   muted,
@@ -46,12 +50,18 @@ export async function groups(params) {
     counts("Members", "members"),
     counts("Lag", "lag"),
     ["", (row) => meter(row.lag, most), "fifth"],
+    [
+      "",
+      (row) => row.mode !== "kafka" && pauseButton(row.topic, row.name, row.controls.paused),
+      "actions",
+    ],
   ];
   return [
     heading(
       "Consumer groups",
       "Lag counts the events that have fired and that a group has not finished.",
       topicMenu(topics, params.topic, "groups"),
+      newGroupButton(topics, params.topic),
     ),
     omissions(found),
     rows.length
@@ -60,20 +70,41 @@ export async function groups(params) {
   ];
 }
 
-function status({ unknown, members, lag }) {
+function status({ unknown, members, lag, controls }) {
   if (unknown) return badge(`${plural(unknown, "partition")} unavailable`, "bad");
+  if (controls.paused) return badge("paused", "warn");
   if (members) return badge("active", "good");
   return lag ? badge("no consumers", "warn") : badge("idle");
 }
 
-export async function group({ topic, name }) {
-  const { mode, partitions, members, unknown } = await get(path`/topics/${topic}/groups/${name}`);
-  const total = (column) => number(sum(partitions.map((row) => row[column])));
+export async function group(params) {
+  const { topic, name } = params;
+  const { mode, partitions, members, unknown, controls } = await get(
+    path`/topics/${topic}/groups/${name}`,
+  );
+  const count = (column) => sum(partitions.map((row) => row[column]));
+  const total = (column) => number(count(column));
   const most = highestLag(partitions);
   const hasLeases = mode !== "kafka";
+  const blocked = partitions.filter((row) => row.look_ahead_full).map((row) => row.partition);
+  const counted = { retrying: count("retrying"), running: count("leased") };
   return [
-    heading([name, " ", badge(mode)], ["Consumer group of ", link(topic, "groups", { topic })]),
-    unknown.length > 0 && notice(`Unavailable partitions are left out: ${unknown.join(", ")}.`),
+    heading(
+      [name, " ", badge(mode)],
+      ["Consumer group of ", link(topic, "groups", { topic })],
+      linkButton("Dead letters", "dead-letters", { topic }),
+      hasLeases && pauseButton(topic, name, controls.paused),
+    ),
+    h(
+      "div.notices",
+      {},
+      pauseNotice(controls),
+      unknown.length > 0 && notice(`Unavailable partitions are left out: ${unknown.join(", ")}.`),
+      blocked.length > 0 &&
+        notice(
+          `The look-ahead is full in ${blocked.length > 1 ? "partitions" : "partition"} ${blocked.join(", ")}: other keys wait behind those with a backlog.`,
+        ),
+    ),
     figures({
       Lag: total("lag"),
       "Oldest unfinished": age(Math.max(0, ...partitions.map((row) => row.lag_ms))),
@@ -81,17 +112,27 @@ export async function group({ topic, name }) {
         ? { "In flight": total("leased"), "Waiting to retry": total("retrying") }
         : { Members: number(members.length), Partitions: number(partitions.length) }),
     }),
-    card(
-      "Members",
-      null,
-      members.length
-        ? table(members, [
-            ["Client", (row) => mono(row.client)],
-            ["Member", (row) => mono(row.member || String(row.id))],
-            ["Partitions", (row) => mono(row.partitions.join(", "))],
-            ...(hasLeases ? [counts("In flight", "leased"), counts("Credits", "credits")] : []),
-          ])
-        : empty("No consumers are connected", "Fired events wait until one joins."),
+    h("div.story", {}, hasLeases && (await unfinished(params, counted))),
+    h(
+      hasLeases ? "div.pair.uneven" : "div",
+      {},
+      card(
+        "Members",
+        null,
+        members.length
+          ? table(members, [
+              ["Host", (row) => row.host || muted("–")],
+              ["Process", (row) => row.pid || muted("–")],
+              [
+                "Client",
+                (row) => h("span", { title: `Member ${row.member || row.id}` }, row.client),
+              ],
+              ["Partitions", (row) => mono(row.partitions.join(", "))],
+              ...(hasLeases ? [counts("In flight", "leased"), counts("Credits", "credits")] : []),
+            ])
+          : empty("No consumers are connected", "Fired events wait until one joins."),
+      ),
+      hasLeases && controlsCard(topic, name, controls),
     ),
     card(
       "Partitions",

@@ -18,7 +18,7 @@ let latest = {};
 export async function history(topic) {
   if (latest.topic !== topic || !(Math.abs(now() - latest.data?.now_ms) < PERIOD_MS / 2))
     latest = { topic, data: await get("/history", { topic }).catch(nullIf(409)) };
-  if (!latest.data) return notice("The history appears once the rolling upgrade is finalized.");
+  if (!latest.data) return notice("The history appears once the upgrade is finalized.");
   const { periods, complete_ms } = latest.data;
   const points = joined(periods);
   const chart = (title, lines, { scale, format, idle, keys }) => {

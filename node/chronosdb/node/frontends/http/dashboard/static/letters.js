@@ -29,6 +29,7 @@ import {
   table,
   time,
   toolbar,
+  traceback,
 } from "./widgets.js";
 
 const SUFFIX = ".dlq";
@@ -43,6 +44,8 @@ const FAILURE_HEADERS = [
   "message_id",
   "schedule_ts",
 ];
+
+const ERROR_HEADERS = ["chronos.error_type", "chronos.error_place", "chronos.traceback"];
 
 const reasonOf = (letter) => letter.failure?.reason ?? "";
 const idOf = (letter) => letter.failure?.message_id ?? letter.message_id;
@@ -117,7 +120,7 @@ async function lettersOf(params) {
     }),
   );
   const selected = (ticked) =>
-    actions(
+    letterActions(
       topic,
       `The selected dead letters of ${topic}`,
       (pressed) => ({ ids: ticked(pressed).map((letter) => letter.message_id) }),
@@ -146,10 +149,10 @@ export async function deadLetter(params) {
   const hasFailed = FAILURE_HEADERS.every((name) => name in meta);
   const id = hasFailed ? String(meta.message_id) : letter.message_id;
   const own = Object.entries(meta)
-    .filter(([name]) => !FAILURE_HEADERS.includes(name))
+    .filter(([name]) => ![...FAILURE_HEADERS, ...ERROR_HEADERS].includes(name))
     .map(([name, value]) => [name.replace(/^original\./, ""), value]);
   const about = hasFailed && [
-    ["Reason", meta.reason || muted("none given")],
+    ["Reason", meta.reason ? h("span.reason", {}, meta.reason) : muted("none given")],
     ["Group", link(meta.group, "group", { topic, name: meta.group })],
     ["Attempts", meta.attempts],
     ["Was due", time(meta.schedule_ts)],
@@ -158,8 +161,17 @@ export async function deadLetter(params) {
     heading(
       [h("bdi", {}, id), " ", badge("dead letter", "bad")],
       ["Dead letter of ", link(topic, "dead-letters", { topic })],
-      actions(topic, `${id} in ${topic}`, { ids: [letter.message_id] }),
+      hasFailed && linkButton("The event's story", "event", { topic, id, ...keyOf(letter) }),
+      letterActions(topic, `${id} in ${topic}`, { ids: [letter.message_id] }),
     ),
+    (hasFailed &&
+      meta["chronos.traceback"] &&
+      card(
+        "Traceback",
+        muted(meta["chronos.error_place"]),
+        traceback(meta["chronos.traceback"]),
+      )) ||
+      null,
     details(
       { ...letter, meta: hasFailed ? Object.fromEntries(own) : meta },
       [...(about || []), ["Failed", time(letter.published_ts)], ["Key", keyLink(topic, letter)]],
@@ -180,7 +192,7 @@ function causes(topic, { causes: rows, count, more }) {
   ];
   return card(
     ["By cause ", muted(scope)],
-    actions(topic, `All dead letters of ${topic}`, { all: true }, " all"),
+    letterActions(topic, `All dead letters of ${topic}`, { all: true }, " all"),
     table(rows.slice(0, CAUSES_SHOWN), [
       ["Cause and latest reason", named, "rest"],
       ["Groups", (row) => row.groups.slice(0, 3).join(", ") + (row.groups.length > 3 ? ", …" : "")],
@@ -191,7 +203,9 @@ function causes(topic, { causes: rows, count, more }) {
       [
         "",
         ({ cause }) =>
-          actions(topic, `All dead letters of ${topic}\nwith the cause “${cause}”`, { cause }),
+          letterActions(topic, `All dead letters of ${topic}\nwith the cause “${cause}”`, {
+            cause,
+          }),
         "actions",
       ],
     ]),
@@ -199,7 +213,7 @@ function causes(topic, { causes: rows, count, more }) {
 }
 
 /** Make the buttons for a selection, which may be a function of the pressed button. */
-function actions(topic, subject, select, suffix = "") {
+export function letterActions(topic, subject, select, suffix = "") {
   const ask = (action) => (press) => {
     const selection = select instanceof Function ? select(press.target) : select;
     const route = path`/topics/${topic}/dead-letters/${action.verb.toLowerCase()}`;

@@ -4,7 +4,7 @@ import { path, request } from "./api.js";
 import { ask } from "./dialogs.js";
 import { h } from "./dom.js";
 import { moment } from "./format.js";
-import { button, field, go, input, select, sideBySide } from "./widgets.js";
+import { button, field, go, input, select, sideBySide, topicField } from "./widgets.js";
 
 export const timeFields = () =>
   sideBySide(
@@ -25,7 +25,6 @@ function publish(topics, chosen) {
   // The same id for each submission, so that one after a lost response stores no second event.
   const digits = [...crypto.getRandomValues(new Uint32Array(4))];
   const newId = digits.map((n) => n.toString(16).padStart(8, "0")).join("");
-  const names = topics.map(({ name }) => [name, name]);
   const formats = [
     ["json", "JSON"],
     ["text", "Text"],
@@ -37,10 +36,7 @@ function publish(topics, chosen) {
     effect: "Without a delay or a time, it fires at once.",
     fields: [
       sideBySide(
-        field(
-          "Topic",
-          select({ name: "topic", required: true }, [["", "Choose…"], ...names], chosen),
-        ),
+        topicField(topics, chosen),
         field("Payload format", select({ name: "format" }, formats)),
       ),
       field("Payload", h("textarea", { name: "payload", rows: 6, spellcheck: "false" })),

@@ -4,7 +4,7 @@ import { get, path, request } from "./api.js";
 import { PREVIEW_BYTES, details, keyLink, keyOf, preview } from "./content.js";
 import { confirm } from "./dialogs.js";
 import { h } from "./dom.js";
-import { duration, minute, moment, plural, relative } from "./format.js";
+import { duration, minute, moment, plural, relative, second } from "./format.js";
 import {
   badge,
   button,
@@ -111,11 +111,13 @@ const lastRun = (row, show) =>
     ? link(show(row.last_ts), "event", { topic: row.topic, id: row.last_id, ...keyOf(row) })
     : muted("–");
 
-const upcoming = ({ next_runs }) =>
+const upcoming = ({ next_runs, every_ms }) =>
   h(
     "div.runs",
     {},
-    next_runs.map((ms) => h("time", { title: moment(ms) }, minute(ms))),
+    next_runs.map((ms) =>
+      h("time", { title: moment(ms) }, (every_ms && every_ms < 60_000 ? second : minute)(ms)),
+    ),
   );
 
 function status({ paused, next_ts }) {

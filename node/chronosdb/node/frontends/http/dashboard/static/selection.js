@@ -52,6 +52,8 @@ export const eachRow = (rows, send) => ({
     const count = rows.length - errors.length;
     const fault = errors.find(({ status }) => ![404, 409].includes(status));
     if (fault) throw count ? new Error(`${count} of ${rows.length} done. ${fault.message}`) : fault;
-    return { count, skipped: errors.length };
+    const partly = results.filter(({ value }) => value?.outcome === "partly_cancelled").length;
+    const note = partly ? ` A group had already started ${partly}.` : "";
+    return { count, skipped: errors.length, note };
   },
 });

@@ -3,7 +3,7 @@
 import { get, path, request } from "./api.js";
 import { ask } from "./dialogs.js";
 import { h } from "./dom.js";
-import { duration, number, plural, size } from "./format.js";
+import { number, plural, settingText, settingValue, size } from "./format.js";
 import { publishButton } from "./publish.js";
 import {
   button,
@@ -62,8 +62,7 @@ export async function topic({ name }) {
 function shown(setting, value) {
   if (value === undefined || typeof value === "string") return value;
   if (setting === "acks") return ACKS[value];
-  if (setting.endsWith("_ms"))
-    return duration(value, 4) + (value > 1000 && value % 1000 ? ` ${value % 1000} ms` : "");
+  if (setting.endsWith("_ms")) return settingText(setting, value);
   return setting.endsWith("_bytes") ? size(value) : number(value);
 }
 
@@ -85,9 +84,7 @@ function change({ name, settings }, setting) {
     ),
     async run(fields) {
       const value = fields.value.trim();
-      if (unit === "_ms" && /^[1-9]\d*$/.test(value))
-        throw new Error(`Add a unit, as in ${example}.`);
-      const changed = { [setting]: value === "default" ? null : value };
+      const changed = { [setting]: value === "default" ? null : settingValue(setting, value) };
       await request("PATCH", path`/topics/${name}`, { settings: changed });
       return `Changed ${setting}.`;
     },

@@ -61,6 +61,8 @@ export const properties = (pairs) =>
     pairs.map(([name, value]) => [h("dt", {}, name), h("dd", {}, value)]),
   );
 
+export const traceback = (text) => h("pre.traceback", { tabindex: 0 }, text);
+
 export const heading = (title, about, ...tools) =>
   h("div.heading", {}, h("div", {}, h("h1", {}, title), h("p.muted", {}, about)), toolbar(tools));
 
@@ -120,6 +122,12 @@ export function topicMenu(topics, chosen, view, none = "All topics") {
   const onchange = view && ((event) => go(view, { topic: event.target.value }));
   const options = [["", none], ...topics.map(({ name }) => [name, name])];
   return select({ name: "topic", "aria-label": "Topic", onchange }, options, chosen);
+}
+
+/** Build a form's field for the one topic that it needs. */
+export function topicField(topics, chosen) {
+  const options = [["", "Choose…"], ...topics.map(({ name }) => [name, name])];
+  return field("Topic", select({ name: "topic", required: true }, options, chosen));
 }
 
 /** Show an error in place of a view or a panel. */

@@ -1,0 +1,126 @@
+// Creating, pausing and resuming a consumer group, and its limits and retry policy.
+
+import { path, request } from "./api.js";
+import { ask, confirm } from "./dialogs.js";
+import { h } from "./dom.js";
+import { settingText, settingValue } from "./format.js";
+import {
+  button,
+  card,
+  field,
+  fromNow,
+  go,
+  input,
+  muted,
+  notice,
+  properties,
+  select,
+  sideBySide,
+  topicField,
+} from "./widgets.js";
+
+const MODES = [
+  ["shared", "shared: any worker, any order"],
+  ["fair", "fair: keys take turns"],
+  ["keyed", "keyed: in order for each key"],
+  ["ordered", "ordered: in order for each partition"],
+];
+/** The label of each setting, and what applies without it. */
+const SETTINGS = {
+  rate: ["Deliveries per second", "no limit"],
+  concurrency: ["Events in flight", "no limit"],
+  max_attempts: ["Attempts", "the topic's"],
+  ack_timeout_ms: ["Ack timeout", "the topic's"],
+  backoff_ms: ["First retry delay", "the topic's"],
+  backoff_max_ms: ["Longest retry delay", "the topic's"],
+};
+
+const routeOf = (topic, name) => path`/topics/${topic}/groups/${name}`;
+
+export const startField = () =>
+  field(
+    "Start with",
+    select({ name: "start" }, [
+      ["earliest", "All stored events"],
+      ["latest", "Events that fire from now on"],
+    ]),
+  );
+
+export const newGroupButton = (topics, chosen) =>
+  topics.length > 0 &&
+  button("New group", () =>
+    ask({
+      title: "New consumer group",
+      verb: "Create",
+      effect: "Retention keeps the topic's events until the group has finished with them.",
+      fields: [
+        sideBySide(topicField(topics, chosen), field("Name", input("name", { required: true }))),
+        field("Mode", select({ name: "mode" }, MODES)),
+        startField(),
+      ],
+      async run({ topic, name, mode, start }) {
+        await request("PUT", routeOf(topic, name), { mode, start });
+        go("group", { topic, name });
+        return `Group ${name} is ready.`;
+      },
+    }),
+  );
+
+export function pauseButton(topic, name, isPaused) {
+  const action = isPaused
+    ? { verb: "Resume", done: "Resumed", effect: "The events that waited are delivered." }
+    : {
+        verb: "Pause",
+        done: "Paused",
+        effect: "Running handlers finish. Other events wait, and use no attempts.",
+        fields: field("Reason, for whoever finds it paused", input("reason", { maxlength: 256 })),
+      };
+  const run = (_resume, fields) =>
+    request("POST", `${routeOf(topic, name)}/${action.verb.toLowerCase()}`, fields);
+  const subject = `${name} of ${topic}`;
+  return button(
+    action.verb,
+    () => confirm({ ...action, noun: "group", subject, run }),
+    isPaused ? "primary" : "plain",
+  );
+}
+
+export const pauseNotice = ({ paused, paused_ms, pause_reason }) =>
+  paused &&
+  notice([h("strong", {}, "Paused ", fromNow(paused_ms)), pause_reason || "No reason was given."]);
+
+export function controlsCard(topic, name, controls) {
+  const text = (setting) => settingText(setting, controls[setting]);
+  const fields = () =>
+    Object.entries(SETTINGS).map(([setting, [label, placeholder]]) =>
+      field(label, input(setting, { placeholder, value: text(setting) })),
+    );
+  const edit = () =>
+    ask({
+      title: "Limits and retry policy",
+      verb: "Save",
+      subject: `${name} of ${topic}`,
+      effect: "Limits hold for the whole group. Empty a field to remove its setting.",
+      fields: sideBySide(fields()),
+      async run(values) {
+        const changed = Object.entries(values).filter(
+          ([setting, value]) => value !== text(setting),
+        );
+        if (!changed.length) return "Nothing was changed.";
+        const settings = changed.map(([setting, value]) => [setting, settingValue(setting, value)]);
+        await request("PATCH", routeOf(topic, name), { settings: Object.fromEntries(settings) });
+        return `Updated ${name}.`;
+      },
+    });
+  const pairs = Object.entries(SETTINGS).map(([setting, [label, otherwise]]) => [
+    label,
+    [
+      text(setting) || muted(otherwise),
+      setting === "rate" &&
+        controls.rate &&
+        controls.rate === controls.handler_rate &&
+        muted(" as its handler declares"),
+    ],
+  ]);
+  return card("Limits and retry policy", button("Change", edit), properties(pairs));
+}

@@ -1,0 +1,130 @@
+// What each group did with a fired event: its outcome, its failed attempts and their tracebacks.
+
+import { path, request } from "./api.js";
+import { confirm } from "./dialogs.js";
+import { h } from "./dom.js";
+import { letterActions } from "./letters.js";
+import {
+  badge,
+  button,
+  card,
+  fromNow,
+  link,
+  linkButton,
+  muted,
+  notice,
+  traceback,
+} from "./widgets.js";
+
+/** The label and tone of each outcome, in the order in which they matter to an operator. */
+const OUTCOMES = {
+  dead: ["dead letter", "bad"],
+  retrying: ["retrying", "warn"],
+  expired: ["expired", "warn"],
+  running: ["running", "info"],
+  waiting: ["waiting", "info"],
+  withdrawn: ["withdrawn", "plain"],
+  acked: ["acked", "good"],
+};
+const SENTENCES = {
+  acked: "The group has handled it.",
+  expired: "It expired before the group handled it.",
+  withdrawn: "It was withdrawn before a handler started it.",
+  skipped: "The group started, or was reset, after it fired.",
+  finished: "The group has finished with it. The outcome was not recorded.",
+};
+
+const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
+
+/** Show an event's state. That of a fired one is the outcome that needs attention most. */
+export function stateBadge({ state, withdrawn, groups = [] }) {
+  const worst = Object.keys(OUTCOMES).find((name) => groups.some((one) => one.state === name));
+  if (worst || withdrawn) return outcomeBadge(worst ?? "withdrawn");
+  return badge(state, state === "pending" ? "info" : "plain");
+}
+
+export const workerName = (worker) =>
+  worker?.host ? `${worker.host}, pid ${worker.pid}` : (worker?.client ?? "");
+
+export function story(topic, event) {
+  if (event.state !== "fired" || !event.groups) return null;
+  if (!event.groups.length)
+    return notice("No consumer group has this event, so nothing has handled it.", "plain");
+  return event.groups.map((outcome) =>
+    card(
+      [
+        link(outcome.group, "group", { topic, name: outcome.group }),
+        " ",
+        outcomeBadge(outcome.state),
+      ],
+      tools(topic, event, outcome),
+      h("p.sentence", {}, sentence(outcome)),
+      h(
+        "div",
+        {},
+        outcome.failures.map((one, i) => attempt(one, i === outcome.failures.length - 1)),
+      ),
+    ),
+  );
+}
+
+function sentence({ state, attempt, next_ts, worker, letter_state }) {
+  const buffered = worker && ` It is in the buffer of ${workerName(worker)}.`;
+  switch (state) {
+    case "running":
+      return `Attempt ${attempt} is running${worker ? ` on ${workerName(worker)}` : ""}.`;
+    case "retrying":
+      return [`Attempt ${attempt} is due`, next_ts && [" ", fromNow(next_ts)], ".", buffered];
+    case "waiting":
+      return ["No handler has started it yet.", buffered];
+    case "dead":
+      return `It became a dead letter${["redriven", "purged"].includes(letter_state) ? `, which was ${letter_state}` : ""}.`;
+    default:
+      return SENTENCES[state];
+  }
+}
+
+function tools(topic, event, { group, state, letter_id, letter_state }) {
+  const subject = `${event.message_id} in ${topic}`;
+  if (state === "retrying")
+    return retryButton("Retry now", topic, group, subject, () => ({ ids: [event.message_id] }));
+  return (
+    state === "dead" &&
+    letter_id && [
+      linkButton("Open the letter", "dead-letter", { topic, id: letter_id }),
+      letter_state === "listed" && letterActions(topic, subject, { ids: [letter_id] }),
+    ]
+  );
+}
+
+function attempt(failed, isLast) {
+  const summary = [
+    h("b", {}, `Attempt ${failed.attempt}`),
+    !failed.counts && badge("snoozed"),
+    h("span.reason", {}, failed.reason || muted("no reason given")),
+    muted(failed.worker && `${workerName(failed.worker)} · `, fromNow(failed.failed_ts)),
+  ];
+  if (!failed.traceback) return h("div.attempt", {}, summary);
+  return h(
+    "details",
+    { open: isLast, "data-open": isLast },
+    h("summary.attempt", {}, summary),
+    traceback(failed.traceback),
+  );
+}
+
+/** Make a button that makes waiting retries due. `select(button)` returns `ids` or `all`. */
+export const retryButton = (label, topic, group, subject, select, count) =>
+  button(label, (press) => {
+    const selection = select(press.target);
+    confirm({
+      verb: "Retry",
+      done: "Retried",
+      noun: "event",
+      subject,
+      effect: `The next attempt in ${group} becomes due now. While the group is paused, it waits.`,
+      count: () => ({ count: selection.ids?.length ?? count, isRough: selection.all }),
+      run: (resume) =>
+        request("POST", path`/topics/${topic}/groups/${group}/retry`, { ...selection, ...resume }),
+    });
+  });

@@ -1,0 +1,81 @@
+// The lists of a group's retrying and running events.
+
+import { get, path } from "./api.js";
+import { PREVIEW_BYTES, eventLink, preview } from "./content.js";
+import { h } from "./dom.js";
+import { selectable } from "./selection.js";
+import { retryButton, workerName } from "./story.js";
+import { card, failure, fromNow, link, linkButton, mono, muted, pager, table } from "./widgets.js";
+
+/** The refusal for the page's parameters. Repeating that request would only fill the audit log. */
+const refusals = new WeakMap();
+
+/** Show both lists, or a longer page of the one that `params.state` names. */
+export async function unfinished(params, counts) {
+  const states = Object.hasOwn(counts, params.state) ? [params.state] : Object.keys(counts);
+  try {
+    if (refusals.has(params)) throw refusals.get(params);
+    return await Promise.all(states.map((state) => listOf(params, state, counts[state])));
+  } catch (error) {
+    if (error.status === 403) refusals.set(params, error);
+    return card("Retrying and running events", null, failure(error));
+  }
+}
+
+async function listOf(params, state, count) {
+  const { topic, name, cursor } = params;
+  const page = await get(path`/topics/${topic}/groups/${name}/events`, {
+    state,
+    cursor,
+    limit: params.state ? 50 : 5,
+    max_payload: PREVIEW_BYTES,
+  });
+  // An event may have moved on while it was being listed.
+  const rows = page.events.filter(({ outcome }) => outcome.state === state);
+  const id = ["Id", (event) => eventLink(topic, event)];
+  const attempt = ["Attempt", ({ outcome }) => outcome.attempt, "number"];
+  const retry = (label, subject, select) => retryButton(label, topic, name, subject, select, count);
+  const running = () =>
+    table(rows, [
+      id,
+      attempt,
+      ["Worker", ({ outcome }) => workerName(outcome.worker)],
+      ["Was due", (event) => fromNow(event.schedule_ts)],
+      ["Payload", preview, "rest"],
+    ]);
+  const retrying = () =>
+    selectable(
+      rows,
+      [
+        id,
+        attempt,
+        ["Due", ({ outcome }) => (outcome.next_ts ? fromNow(outcome.next_ts) : "now")],
+        ["Last reason", ({ outcome }) => mono(outcome.failures.at(-1)?.reason ?? ""), "rest"],
+        [
+          "",
+          ({ message_id }) =>
+            retry("Retry now", `${message_id} in ${topic}`, () => ({ ids: [message_id] })),
+          "actions",
+        ],
+      ],
+      (event) => `${event.partition}/${event.offset}`,
+      (ticked) =>
+        retry("Retry selected now", `The selected events in ${topic}`, (pressed) => ({
+          ids: ticked(pressed).map((event) => event.message_id),
+        })),
+    );
+  const isRetrying = state === "retrying";
+  return card(
+    [isRetrying ? "Retrying" : "Running", !rows.length && muted("none")],
+    [
+      params.state && linkButton("Back to both lists", "group", { topic, name }),
+      isRetrying &&
+        count > 0 &&
+        retry("Retry all now", `All retrying events of ${name}`, () => ({ all: true })),
+    ],
+    rows.length > 0 && (isRetrying ? retrying() : running()),
+    params.state
+      ? pager("group", params, page.next)
+      : page.next && h("div.pager", {}, link("Show all", "group", { topic, name, state })),
+  );
+}
