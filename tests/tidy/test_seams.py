@@ -18,6 +18,7 @@ SEAMS = {
     "client/chronosdb/client/runtime/asyncio_stream.py": "the client's sockets on asyncio",
     "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
     "client/chronosdb/client/runtime/threads.py": "the client's threads",
+    "client/chronosdb/contrib/celery/runtime.py": "the Celery transport's waits and threads",
     "node/chronosdb/node/runtime/clock.py": "the node's clock",
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
     "node/chronosdb/node/runtime/streams.py": "the node's sockets",

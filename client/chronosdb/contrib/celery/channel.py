@@ -1,0 +1,380 @@
+"""The AMQP operations that kombu expects of a channel."""
+
+from __future__ import annotations
+
+import logging
+import os
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from typing import Any, Final, NamedTuple, NoReturn
+
+from kombu.exceptions import ChannelError
+from kombu.message import Message
+from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments  # type: ignore[attr-defined]
+
+from chronosdb.client import ConnectionLost
+from chronosdb.contrib.celery.bindings import Binding
+from chronosdb.contrib.celery.broker import Broker, Exchange
+from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.leases import Lease, Leases
+from chronosdb.contrib.celery.mailboxes import Mailbox
+from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
+from chronosdb.contrib.celery.runtime import new_id
+
+log: Final = logging.getLogger("chronosdb.celery")
+
+EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
+#: Queue arguments that would discard, refuse or reroute messages on RabbitMQ.
+_UNSUPPORTED: Final = (
+    "x-message-ttl",
+    "x-max-length",
+    "x-max-length-bytes",
+    "x-dead-letter-exchange",
+    "x-single-active-consumer",
+)
+#: The property that identifies a publish. kombu passes the same properties again when it retries.
+_SEND_ID: Final = "chronosdb_send_id"
+#: How long `basic_get` waits for a message that it has seen in the queue.
+_GET_S: Final = 2.0
+
+
+class Declared(NamedTuple):
+    """The response to a queue's declaration."""
+
+    queue: str
+    message_count: int
+    consumer_count: int = 0
+
+
+class Consumer(NamedTuple):
+    """A callback for the messages of one queue."""
+
+    callback: Callable[[Message], object]
+    no_ack: bool
+    mailbox: Mailbox | None
+
+
+class Channel(StdChannel):
+    """A set of consumers with one prefetch count. Use it from one thread, or from greenlets."""
+
+    def __init__(self, connection: Any, broker: Broker, channel_id: int) -> None:
+        #: The transport, or None once the channel is closed.
+        self.connection = connection
+        self.channel_id = channel_id
+        self._broker = broker
+        self._process = os.getpid()
+        self._wake = connection.wake
+        self._leases = Leases(broker.db, self._wake)
+        self._consumers: dict[str, Consumer] = {}
+        #: By delivery tag: a stored message, or the function that requeues a temporary one.
+        self._unacked: dict[str, Lease | Callable[[], None]] = {}
+        self._tags = count(1)
+        strategy = connection.client.transport_options.get("queue_order_strategy")
+        self._queues_in_order = strategy == "priority"
+
+    def close(self) -> None:
+        """Cancel the consumers, and requeue the messages that were not acked."""
+        connection, self.connection = self.connection, None
+        if connection is None:
+            return
+        connection.close_channel(self)
+        if self._process == os.getpid():  # The subscriptions of a parent process are its own.
+            self._leases.close()
+            for tag in list(self._consumers):
+                self.basic_cancel(tag)
+            self._unacked.clear()
+
+    # ---- exchanges and queues ----------------------------------------------------------------
+
+    def exchange_declare(
+        self,
+        exchange: str = "",
+        type: str = "direct",  # noqa: A002 - kombu's name
+        durable: bool = False,
+        passive: bool = False,
+        **_: Any,
+    ) -> None:
+        """Record an exchange's type. It is stored with the exchange's bindings."""
+        if passive:
+            if exchange not in self._broker.exchanges and not self._broker.bindings.of(exchange):
+                raise _not_found("exchange", exchange)
+        elif (type or "direct") in EXCHANGE_TYPES:
+            self._broker.exchanges[exchange] = Exchange(type or "direct", durable)
+        else:
+            raise ChannelError(
+                f"exchange {exchange!r} has the type {type!r}; use direct, topic or fanout"
+            )
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        """Delete an exchange's bindings."""
+        for binding in self._broker.bindings.of(exchange):
+            self._broker.bindings.remove(binding)
+        self._broker.exchanges.pop(exchange, None)
+
+    def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
+        """Add a `Queue`'s options to its arguments."""
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,
+        arguments: dict[str, Any] | None = None,
+        **flags: Any,
+    ) -> Declared:
+        """Create a queue unless it exists, and count its messages that are due."""
+        queues, mailboxes, arguments = self._broker.queues, self._broker.mailboxes, arguments or {}
+        short_lived = bool(flags.get("exclusive") or flags.get("auto_delete") or not queue)
+        queue = queue or f"amq.gen-{new_id()}"
+        if passive:
+            if (known := mailboxes.get(queue)) is not None:
+                return Declared(queue, len(known))
+            if not queues.topics(queue):
+                raise _not_found("queue", queue)
+        elif is_temporary(queue, short_lived=short_lived, arguments=arguments):
+            mailbox = mailboxes.declare(queue, arguments.get("x-expires"))
+            if is_reply_queue(queue):
+                mailboxes.bind(mailbox, Binding("", "direct", queue, queue))
+            return Declared(queue, len(mailbox))
+        elif unsupported := [name for name in _UNSUPPORTED if arguments.get(name) is not None]:
+            raise ChannelError(
+                f"queue {queue!r} has the argument {unsupported[0]}, which ChronosDB does not"
+                " support; remove it. Tasks can have `expires`, and rejected ones become dead letters"
+            )
+        else:
+            queues.declare(queue, int(arguments.get("x-max-priority") or 0))
+        return Declared(queue, queues.size(queue))
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        """Route an exchange's matching messages to a queue."""
+        binding = self._binding(queue, exchange, routing_key)
+        if (mailbox := self._broker.mailboxes.get(queue)) is not None:
+            self._broker.mailboxes.bind(mailbox, binding)
+        else:
+            self._broker.bindings.add(binding)
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        """Undo `queue_bind`."""
+        binding = self._binding(queue, exchange, routing_key)
+        if (mailbox := self._broker.mailboxes.get(queue)) is not None:
+            mailbox.bindings = mailbox.bindings - {binding}
+        else:
+            self._broker.bindings.remove(binding)
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        """Discard a queue's waiting messages, and return their number."""
+        mailbox = self._broker.mailboxes.get(queue)
+        return self._broker.queues.purge(queue) if mailbox is None else mailbox.purge()
+
+    def queue_delete(
+        self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
+    ) -> int:
+        """Purge and unbind a queue. Its topics stay."""
+        if self._broker.mailboxes.get(queue) is not None:
+            self._broker.mailboxes.delete(queue)
+            return 0
+        if if_unused or if_empty:
+            raise ChannelError("ChronosDB cannot delete a queue with if_unused or if_empty")
+        for binding in self._broker.bindings.of(None):
+            if binding.exchange and binding.queue == queue:
+                self._broker.bindings.remove(binding)
+        return self._broker.queues.purge(queue)
+
+    def after_reply_message_received(self, queue: str) -> None:
+        """Delete the queue that collected the replies to a control command."""
+        self._broker.mailboxes.delete(queue)
+
+    def _unsupported(self, *_: Any, **__: Any) -> NoReturn:
+        raise NotImplementedError("ChronosDB has no bindings between exchanges, and no flow()")
+
+    exchange_bind = exchange_unbind = flow = _unsupported
+
+    def _binding(self, queue: str, exchange: str, routing_key: str) -> Binding:
+        kind = self._broker.exchanges.get(exchange, Exchange()).kind
+        return Binding(exchange, kind, routing_key or "", queue)
+
+    # ---- publishing --------------------------------------------------------------------------
+
+    def prepare_message(  # noqa: PLR0917 - kombu's signature
+        self,
+        body: str | bytes,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> tuple[Envelope, str]:
+        """Return the argument of `basic_publish`: the message, and the id of this publish."""
+        given = {} if properties is None else properties
+        send_id = given.get(_SEND_ID) or given.setdefault(_SEND_ID, new_id())
+        kept = {"priority": priority or 0, **given}
+        del kept[_SEND_ID]
+        raw = body.encode() if isinstance(body, str) else bytes(body)
+        return Envelope(raw, content_type, content_encoding, headers or {}, kept), send_id
+
+    def basic_publish(
+        self,
+        message: tuple[Envelope, str],
+        exchange: str = "",
+        routing_key: str = "",
+        mandatory: bool = False,
+        **_: Any,
+    ) -> None:
+        """Send a message, and return once it is on disk."""
+        envelope, send_id = message
+        envelope.exchange, envelope.routing_key = exchange or "", routing_key or ""
+        self._broker.publish(envelope, send_id, mandatory=mandatory)
+
+    # ---- consuming ---------------------------------------------------------------------------
+
+    def basic_qos(
+        self, prefetch_size: int = 0, prefetch_count: int = 0, *_: Any, **__: Any
+    ) -> None:
+        """Limit the number of messages that are not acked."""
+        if prefetch_size:
+            raise ChannelError("ChronosDB does not limit prefetching by size; use prefetch_count")
+        self._leases.set_prefetch(prefetch_count)
+
+    def basic_consume(
+        self,
+        queue: str,
+        no_ack: bool,
+        callback: Callable[[Message], object],
+        consumer_tag: str,
+        **_: Any,
+    ) -> None:
+        """Have `drain_events` pass a queue's messages to `callback`."""
+        self.connection.open_waker()
+        queues, mailbox = self._broker.queues, self._broker.mailboxes.get(queue)
+        place = len(self._consumers) if self._queues_in_order else 0
+        self._consumers[consumer_tag] = Consumer(callback, no_ack, mailbox)
+        if mailbox is not None:
+            mailbox.attach(self._wake)
+            return
+        self._broker.revocations.load()
+        priorities = queues.priorities(queue)
+        for band in sorted(
+            {*priorities.bands, *queues.topics(queue).values()}, key=priorities.rank
+        ):
+            rank = priorities.rank(band), place
+            self._leases.subscribe(queues.create(queue, band), consumer_tag, rank)
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        """Stop a consumer. Running tasks keep their messages."""
+        consumer = self._consumers.pop(consumer_tag, None)
+        if consumer is None or self._process != os.getpid():
+            return
+        if consumer.mailbox is None:
+            self._leases.cancel(consumer_tag)
+        else:
+            consumer.mailbox.detach(self._wake)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Message | None:
+        """Return a queue's next message, or None if it has none."""
+        queues, mailbox = self._broker.queues, self._broker.mailboxes.get(queue)
+        if mailbox is not None:
+            return self._from_mailbox(mailbox, no_ack=no_ack)
+        topics, rank = queues.topics(queue), queues.priorities(queue).rank
+        for topic in sorted(topics, key=lambda one: rank(topics[one])):
+            while queues.waiting(topic) and (lease := self._leases.get(topic, _GET_S)):
+                if (message := self._from_lease(lease, no_ack=no_ack)) is not None:
+                    return message
+        return None
+
+    def deliver(self) -> bool:
+        """Pass one message to its consumer, and return whether there was one."""
+        for consumer in list(self._consumers.values()):
+            if consumer.mailbox is not None and (
+                message := self._from_mailbox(consumer.mailbox, no_ack=consumer.no_ack)
+            ):
+                consumer.callback(message)
+                return True
+        while (lease := self._leases.next()) is not None:
+            if lease.feed.tag not in self._consumers:  # It was cancelled during the poll.
+                self._leases.requeue(lease)
+                continue
+            consumer = self._consumers[lease.feed.tag]
+            if message := self._from_lease(lease, no_ack=consumer.no_ack):
+                consumer.callback(message)
+                return True
+        return False
+
+    def message_to_python(self, message: Message) -> Message:
+        """Return the message, which is already decoded."""
+        return message
+
+    def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
+        """Acknowledge a message, and with `multiple` all earlier ones."""
+        earlier = [one for one in self._unacked if int(one) < int(delivery_tag)] if multiple else []
+        for tag in (*earlier, delivery_tag):
+            if isinstance(held := self._settle(tag), Lease):
+                self._leases.ack(held)
+        # A running event loop sends all the acks of its turn together.
+        if not (self.connection.has_event_loop and self._leases.is_consuming):
+            self._leases.flush()
+
+    def basic_reject(self, delivery_tag: str, requeue: bool = False) -> None:
+        """Return a message to its queue, or else make it a dead letter."""
+        held = self._settle(delivery_tag)
+        if not isinstance(held, Lease):
+            if requeue and held is not None:
+                held()
+        elif requeue:
+            self._leases.requeue(held)
+        else:
+            self._leases.reject(held, "the consumer rejected the message; see the worker's log")
+        self._leases.flush()
+
+    def basic_recover(self, requeue: bool = False) -> None:  # noqa: ARG002 - both redeliver
+        """Requeue all messages that were not acked."""
+        for tag in list(self._unacked):
+            self.basic_reject(tag, requeue=True)
+
+    def _settle(self, tag: str) -> Lease | Callable[[], None] | None:
+        if self.connection is None:
+            raise ConnectionLost("the channel is closed, so the message is delivered again")
+        return self._unacked.pop(tag, None)
+
+    def _from_mailbox(self, mailbox: Mailbox, *, no_ack: bool) -> Message | None:
+        if (payload := mailbox.take()) is None:
+            return None
+        tag = str(next(self._tags))
+        if not no_ack:
+            self._unacked[tag] = partial(mailbox.put, payload, front=True)
+        return self._message(Envelope.decode(payload), tag, redelivered=False)
+
+    def _from_lease(self, lease: Lease, *, no_ack: bool) -> Message | None:
+        try:
+            envelope = Envelope.decode(lease.event.payload)
+        except ValueError as error:
+            name, topic = lease.event.message_id, lease.feed.topic
+            log.warning("event %r of topic %r becomes a dead letter: %s", name, topic, error)
+            self._leases.reject(lease, str(error))
+            return None
+        envelope.revoked |= self._broker.revocations.is_noted(lease.event)
+        self._unacked[tag := str(next(self._tags))] = lease
+        if no_ack:
+            self.basic_ack(tag)
+        return self._message(envelope, tag, redelivered=lease.event.attempt > 1)
+
+    def _message(self, envelope: Envelope, tag: str, *, redelivered: bool) -> Message:
+        if envelope.revoked:
+            from celery.worker.state import revoked  # noqa: PLC0415 - producers do not load this
+
+            revoked.add(envelope.task_id)
+        route = {"exchange": envelope.exchange, "routing_key": envelope.routing_key}
+        return Message(
+            body=envelope.body,  # type: ignore[arg-type]
+            delivery_tag=tag,
+            content_type=envelope.content_type,
+            content_encoding=envelope.content_encoding,
+            delivery_info={**route, "redelivered": redelivered},
+            properties=envelope.properties,
+            headers=envelope.headers,
+            channel=self,
+        )
+
+
+def _not_found(kind: str, name: str) -> ChannelError:
+    return ChannelError(f"NOT_FOUND - no {kind} {name!r}", (50, 10), f"{kind}.declare", 404)

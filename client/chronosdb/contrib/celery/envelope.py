@@ -1,0 +1,82 @@
+"""A kombu message as the payload of an event: JSON, so that the dashboard can show it."""
+
+from __future__ import annotations
+
+import base64
+import datetime as dt
+from dataclasses import dataclass
+from typing import Any, Final, Self
+
+from kombu.utils import json
+
+_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_MILLISECOND: Final = dt.timedelta(milliseconds=1)
+#: 2001. An earlier time is simply due, and the client would take it for seconds.
+_PLAUSIBLE_MS: Final = 10**12
+_TRANSIENT: Final = 1
+
+
+@dataclass(slots=True)
+class Envelope:
+    """A message with its route."""
+
+    body: bytes
+    content_type: str | None
+    content_encoding: str | None
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+    exchange: str = ""
+    routing_key: str = ""
+    #: Whether the task was revoked while it waited. A worker only records that.
+    revoked: bool = False
+
+    def encode(self) -> str:
+        """Return the payload."""
+        fields = {name: getattr(self, name) for name in self.__slots__}
+        try:
+            fields["body"] = self.body.decode()
+        except UnicodeDecodeError:
+            fields["body_base64"] = base64.b64encode(fields.pop("body")).decode()
+        return json.dumps(fields)
+
+    @classmethod
+    def decode(cls, payload: bytes) -> Self:
+        """Read a payload, or raise ValueError if something else wrote it."""
+        try:
+            fields = json.loads(payload)
+            text = fields.get("body")
+            return cls(
+                base64.b64decode(fields["body_base64"]) if text is None else text.encode(),
+                fields["content_type"],
+                fields["content_encoding"],
+                dict(fields["headers"]),
+                dict(fields["properties"]),
+                fields["exchange"],
+                fields["routing_key"],
+                fields["revoked"] is True,
+            )
+        except Exception as error:  # noqa: BLE001 - kombu's type hooks raise anything
+            raise ValueError(f"the event is not a Celery message: {error!r:.200}") from None
+
+    @property
+    def task_id(self) -> Any:
+        """The task's id, or None if the headers name no task."""
+        return self.headers.get("id") if "task" in self.headers else None
+
+    @property
+    def is_transient(self) -> bool:
+        """Whether the sender does not ask for the message to be kept."""
+        return self.properties.get("delivery_mode") == _TRANSIENT
+
+    @property
+    def due_ms(self) -> int | None:
+        """The task's ETA, rounded up. None if it has none, or one that the worker must judge."""
+        if self.task_id is None or not isinstance(text := self.headers.get("eta"), str):
+            return None
+        try:
+            eta = dt.datetime.fromisoformat(text)
+        except ValueError:
+            return None
+        # Celery's worker reads a naive ETA as UTC, whatever the application's time zone.
+        due_ms = -((_EPOCH - eta.replace(tzinfo=eta.tzinfo or dt.UTC)) // _MILLISECOND)
+        return due_ms if due_ms >= _PLAUSIBLE_MS else None

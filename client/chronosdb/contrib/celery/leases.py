@@ -1,0 +1,241 @@
+"""One channel's subscriptions to stored queues, and the messages that it has not acked yet."""
+
+from __future__ import annotations
+
+import logging
+from collections import OrderedDict, deque
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass
+from typing import Final, TypeAlias
+
+from chronosdb.client import ChronosError, ConnectionLost, NotFound
+from chronosdb.client.sync import SyncClient, SyncDelivery
+from chronosdb.contrib.celery.names import GROUP
+
+log: Final = logging.getLogger("chronosdb.celery")
+
+#: The longest that the client renews a lease, and how long a task may hold the GIL.
+_MAX_RUNTIME: Final = "366d"
+_MAX_STALL: Final = "10m"
+#: The prefetch count that stands for "unlimited".
+_UNLIMITED: Final = 65_535
+_FETCH_MAX: Final = 256
+#: How many acks are remembered. A failover can deliver an event again before its ack arrives.
+_ACKS_KEPT: Final = 10_000
+
+#: A topic, a partition, the start of the group, and a position.
+Identity: TypeAlias = tuple[str, int, int, int]
+
+
+class Feed:
+    """A subscription to one topic, for the consumer with the given `tag`."""
+
+    def __init__(
+        self,
+        db: SyncClient,
+        topic: str,
+        tag: str,
+        rank: tuple[int, int],
+        capacity: int,
+        *,
+        wake: Callable[[], None],
+    ) -> None:
+        self.topic, self.tag, self.rank, self.capacity = topic, tag, rank, capacity
+        #: Whether a poll may return events.
+        self.ready = True
+        self._wake = wake
+        self._stack = ExitStack()
+        self.events = self._stack.enter_context(
+            db.consume(
+                topic,
+                group=GROUP,
+                mode="shared",
+                credits=capacity,
+                max_runtime=_MAX_RUNTIME,
+                max_stall=_MAX_STALL,
+            )
+        )
+
+    def poll(self, limit: int) -> list[SyncDelivery]:
+        """Return up to `limit` events that have arrived."""
+        self.ready = False  # First, because the callback can run before `poll` returns.
+        try:
+            events = list(self.events.poll(limit, on_ready=self._on_ready))
+        except NotFound as error:
+            # Celery reconnects after this error, and declares the queue again.
+            raise ConnectionLost(f"the subscription has ended: {error.message}") from error
+        if len(events) == limit:
+            self.ready = True
+        return events
+
+    def close(self) -> None:
+        """Wait for the acks, and return the other events to the group."""
+        self._stack.close()
+
+    def _on_ready(self) -> None:
+        self.ready = True
+        self._wake()
+
+
+@dataclass(slots=True, eq=False)
+class Lease:
+    """A message that the channel holds, with its latest delivery."""
+
+    identity: Identity
+    feed: Feed
+    event: SyncDelivery
+
+
+class Leases:
+    """The messages of one channel, limited by its prefetch count.
+
+    The client renews their leases for as long as they are held. Further events wait in the client's
+    buffer, from where they move to idle workers. That buffer is what lets an urgent band stay ahead.
+    """
+
+    def __init__(self, db: SyncClient, wake: Callable[[], None]) -> None:
+        self._db = db
+        self._wake = wake
+        self._prefetch = _UNLIMITED
+        #: The feeds of active consumers, the least recently served first.
+        self._feeds: list[Feed] = []
+        #: The feeds that stay open only for their held messages.
+        self._draining: list[Feed] = []
+        self._held: dict[Identity, Lease] = {}
+        #: The held messages that no consumer has been given yet.
+        self._fetched: deque[Lease] = deque()
+        self._unsent_acks: deque[SyncDelivery] = deque()
+        self._acked: OrderedDict[Identity, None] = OrderedDict()
+
+    @property
+    def is_consuming(self) -> bool:
+        """Whether any consumer is active."""
+        return bool(self._feeds)
+
+    def set_prefetch(self, count: int) -> None:
+        """Change the limit of held messages. 0 is no limit."""
+        self._prefetch = min(count, _UNLIMITED) or _UNLIMITED
+        for feed in self._feeds:
+            # Celery changes the count by one for each task that has an ETA.
+            if not 0.75 * self._capacity <= feed.capacity <= 2 * self._capacity:
+                feed.events.set_credits(self._capacity)
+                feed.capacity = self._capacity
+        self._wake()
+
+    def subscribe(self, topic: str, tag: str, rank: tuple[int, int]) -> None:
+        """Consume a topic. The feeds of the lowest rank are served first, and equal ones in turn."""
+        self._feeds.append(Feed(self._db, topic, tag, rank, self._capacity, wake=self._wake))
+        self._wake()
+
+    def cancel(self, tag: str) -> None:
+        """Stop a consumer. The messages that it was given can still be acked."""
+        cancelled = [feed for feed in self._feeds if feed.tag == tag]
+        self._feeds = [feed for feed in self._feeds if feed.tag != tag]
+        for feed in cancelled:
+            feed.events.close()
+        for lease in [one for one in self._fetched if one.feed.tag == tag]:
+            self._fetched.remove(lease)
+            self.requeue(lease)
+        self._draining += cancelled
+        self.flush()
+
+    def next(self) -> Lease | None:
+        """Return the next message for a consumer, if one has arrived and the limit allows it."""
+        self.flush()
+        while not self._fetched and (room := self._prefetch - len(self._held)) > 0:
+            feed = min((one for one in self._feeds if one.ready), key=_rank, default=None)
+            if feed is None:
+                break
+            self._feeds = [*(one for one in self._feeds if one is not feed), feed]
+            for event in feed.poll(min(room, _FETCH_MAX)):
+                if (lease := self._hold(feed, event)) is not None:
+                    self._fetched.append(lease)
+            self.flush()
+        return self._fetched.popleft() if self._fetched else None
+
+    def get(self, topic: str, timeout_s: float) -> Lease | None:
+        """Take one message from a topic without a consumer."""
+        feed = Feed(self._db, topic, "", (0, 0), 1, wake=self._wake)
+        self._draining.append(feed)
+        try:
+            event = feed.events.receive(timeout_s)
+            return None if event is None else self._hold(feed, event)
+        finally:
+            feed.events.close()
+            self.flush()
+
+    def ack(self, lease: Lease) -> None:
+        """Acknowledge a message at the next `flush`."""
+        self._remember(lease.identity)
+        self._unsent_acks.append(lease.event)
+        self._drop(lease)
+
+    def requeue(self, lease: Lease) -> None:
+        """Return a message to its queue. This never makes it a dead letter."""
+        self._drop(lease)
+        lease.event.release()
+
+    def reject(self, lease: Lease, reason: str) -> None:
+        """Move a message to the dead-letter topic."""
+        try:
+            lease.event.dead_letter(reason)
+        except ChronosError as error:
+            name = lease.event.message_id
+            log.warning("message %r was not rejected, and may return: %r", name, error)
+        finally:
+            self._drop(lease)
+
+    def flush(self) -> None:
+        """Hand the acks to the client, and close the feeds that have no further use."""
+        if acks := [self._unsent_acks.popleft() for _ in range(len(self._unsent_acks))]:
+            (self._feeds or self._draining)[0].events.ack_nowait(acks)
+        if self._draining:
+            used = {lease.feed for lease in list(self._held.values())}
+            for feed in [one for one in self._draining if one not in used]:
+                with suppress(ValueError):  # Another greenlet has closed it.
+                    self._draining.remove(feed)
+                    feed.close()
+
+    def close(self) -> None:
+        """Send the acks, and return all other messages to their queues."""
+        self._draining += self._feeds
+        self._feeds = []
+        for feed in self._draining:
+            feed.events.close()
+        self._held.clear()
+        self._fetched.clear()
+        self.flush()
+
+    @property
+    def _capacity(self) -> int:
+        # The client grants credits when half are free. The buffer must not run empty before that.
+        return min(3 * self._prefetch + 8, self._prefetch + 1024)
+
+    def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:
+        """Start holding an event. Return None if it repeats one that is held or was acked."""
+        identity = feed.topic, event.partition, event.since_ms, event.position
+        if identity in self._acked:
+            self._unsent_acks.append(event)
+            return None
+        event.keep_alive()
+        if (lease := self._held.get(identity)) is None:
+            self._held[identity] = lease = Lease(identity, feed, event)
+            return lease
+        # A lost connection or a failover ended the lease. The task goes on under the new one.
+        lost, lease.feed, lease.event = lease.event, feed, event
+        lost.release()
+        return None
+
+    def _remember(self, identity: Identity) -> None:
+        self._acked[identity] = None
+        if len(self._acked) > _ACKS_KEPT:
+            self._acked.popitem(last=False)
+
+    def _drop(self, lease: Lease) -> None:
+        self._held.pop(lease.identity, None)
+        self._wake()
+
+
+def _rank(feed: Feed) -> tuple[int, int]:
+    return feed.rank

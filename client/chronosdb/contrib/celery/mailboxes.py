@@ -1,0 +1,210 @@
+"""Temporary queues, for remote control, events and replies. They live in their process's memory.
+
+An exchange has one short-lived topic for them. Each process that listens tails it once, and matches
+the messages against its own bindings. So a worker or a reply adds nothing to the cluster's metadata.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Callable
+from contextlib import ExitStack
+from functools import partial
+from typing import Final
+
+from chronosdb.client import ChronosError, ConnectionLost, ReplayedEvent
+from chronosdb.client.sync import SyncClient, SyncTail
+from chronosdb.contrib.celery.bindings import Binding, Bindings
+from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.names import Names
+from chronosdb.contrib.celery.queues import store
+from chronosdb.contrib.celery.runtime import new_lock, now_s, start_daemon
+from chronosdb.contrib.celery.topics import ensure_topic, or_create
+
+log: Final = logging.getLogger("chronosdb.celery")
+
+_SETTINGS: Final = {"retention_ms": 600_000, "dedup_window_ms": 600_000}
+#: The unread payloads of one queue. Beyond this, the oldest are discarded.
+MAILBOX_BYTES: Final = 32 * 1024 * 1024
+#: How long a queue without `x-expires` outlives its last use.
+_EXPIRES_S: Final = 60.0
+#: How often a listener looks for expired queues.
+_SWEEP_S: Final = 5.0
+
+
+class Mailbox:
+    """One temporary queue."""
+
+    def __init__(self, name: str, expires_s: float) -> None:
+        self.name = name
+        self.bindings: set[Binding] = set()
+        #: Set if messages can no longer arrive.
+        self.failure: str | None = None
+        self._expires_s = expires_s
+        self._used_s = now_s()
+        self._payloads: deque[bytes] = deque()
+        self._nbytes = 0
+        self._overflowed = False
+        self._consumers: list[Callable[[], None]] = []
+        self._lock = new_lock()
+
+    def __len__(self) -> int:
+        return len(self._payloads)
+
+    @property
+    def expired(self) -> bool:
+        """Whether the queue has no consumer, and was not used lately."""
+        return not self._consumers and now_s() > self._used_s + self._expires_s
+
+    def touch(self) -> None:
+        """Record a use of the queue."""
+        self._used_s = now_s()
+
+    def attach(self, wake: Callable[[], None]) -> None:
+        """Add a consumer, and call `wake` whenever a message arrives."""
+        with self._lock:
+            self._consumers.append(wake)
+        wake()
+
+    def detach(self, wake: Callable[[], None]) -> None:
+        """Remove a consumer."""
+        with self._lock:
+            self._consumers.remove(wake)
+            self.touch()
+
+    def put(self, payload: bytes, *, front: bool = False) -> None:
+        """Add a message."""
+        with self._lock:
+            (self._payloads.appendleft if front else self._payloads.append)(payload)
+            self._nbytes += len(payload)
+            while self._nbytes > MAILBOX_BYTES:
+                self._nbytes -= len(self._payloads.popleft())
+                if not self._overflowed:
+                    log.warning("queue %r is full, so its oldest messages are discarded", self.name)
+                self._overflowed = True
+            self._wake()
+
+    def take(self) -> bytes | None:
+        """Remove the oldest message. If there is none and none can come, raise ConnectionLost."""
+        with self._lock:
+            if self._payloads:
+                self._nbytes -= len(payload := self._payloads.popleft())
+                return payload
+            self._overflowed = False
+        if self.failure is not None:
+            raise ConnectionLost(f"queue {self.name!r} has ended: {self.failure}")
+        return None
+
+    def purge(self) -> int:
+        """Discard all messages, and return their number."""
+        with self._lock:
+            count, self._payloads, self._nbytes = len(self._payloads), deque(), 0
+        return count
+
+    def fail(self, reason: str) -> None:
+        """Make the consumers reconnect, so that they declare the queue again."""
+        with self._lock:
+            self.failure = reason
+            self._wake()
+
+    def _wake(self) -> None:
+        for wake in self._consumers:
+            wake()
+
+
+class Mailboxes:
+    """The temporary queues of one process, and a listening thread for each of their exchanges."""
+
+    def __init__(self, db: SyncClient, names: Names, bindings: Bindings) -> None:
+        self._db = db
+        self._names = names
+        self._bindings = bindings
+        self._by_name: dict[str, Mailbox] = {}
+        self._listening: set[str] = set()
+        self._lock = new_lock()
+
+    def get(self, queue: str) -> Mailbox | None:
+        """Return a temporary queue, if this process has it."""
+        return self._by_name.get(queue)
+
+    def declare(self, queue: str, expires_ms: float | None) -> Mailbox:
+        """Create a temporary queue unless it exists, and return it."""
+        with self._lock:
+            expires_s = _EXPIRES_S if expires_ms is None else expires_ms / 1000
+            mailbox = self._by_name.setdefault(queue, Mailbox(queue, expires_s))
+            mailbox.touch()
+        return mailbox
+
+    def delete(self, queue: str) -> None:
+        """Delete a temporary queue."""
+        with self._lock:
+            self._by_name.pop(queue, None)
+
+    def bind(self, mailbox: Mailbox, binding: Binding) -> None:
+        """Route every matching message that is sent from now on to a queue."""
+        exchange = binding.exchange
+        with self._lock, ExitStack() as stack:
+            if exchange not in self._listening:
+                topic = self._names.broadcast(exchange)
+                ensure_topic(self._db, topic, _SETTINGS)
+                if exchange:
+                    self._bindings.add(Binding(exchange))
+                tail = stack.enter_context(self._db.tail(topic))
+                listen = partial(self._listen, exchange, tail, stack.pop_all())
+                start_daemon(listen, "chronosdb-celery")
+                self._listening.add(exchange)
+            mailbox.bindings = mailbox.bindings | {binding}
+
+    def send(self, envelope: Envelope, send_id: str) -> None:
+        """Send a message to the temporary queues of all processes."""
+        topic = self._names.broadcast(envelope.exchange)
+        or_create(
+            partial(store, self._db, topic, envelope, send_id),
+            partial(ensure_topic, self._db, topic, _SETTINGS),
+        )
+
+    def _listen(self, exchange: str, tail: SyncTail, stack: ExitStack) -> None:
+        sweep_s = now_s() + _SWEEP_S
+        with stack:
+            try:
+                while True:
+                    if (event := tail.receive(_SWEEP_S)) is not None:
+                        self._route(exchange, event)
+                    if now_s() >= sweep_s:
+                        if not self._sweep(exchange):
+                            return
+                        sweep_s = now_s() + _SWEEP_S
+            except ChronosError as error:
+                with self._lock:
+                    self._listening.remove(exchange)
+                    for mailbox in self._bound(exchange):
+                        self.delete(mailbox.name)
+                        mailbox.fail(error.message)
+
+    def _route(self, exchange: str, event: ReplayedEvent) -> None:
+        try:
+            routing_key = str(Envelope.decode(event.payload).routing_key)
+        except ValueError as error:
+            log.warning("event %r of exchange %r is skipped: %s", event.message_id, exchange, error)
+            return
+        for mailbox in list(self._by_name.values()):
+            if any(
+                one.exchange == exchange and one.matches(routing_key) for one in mailbox.bindings
+            ):
+                mailbox.put(event.payload)
+
+    def _sweep(self, exchange: str) -> bool:
+        """Delete the expired queues, and return whether the exchange still has any."""
+        with self._lock:
+            self._by_name = {name: one for name, one in self._by_name.items() if not one.expired}
+            if not self._bound(exchange):
+                self._listening.remove(exchange)
+            return exchange in self._listening
+
+    def _bound(self, exchange: str) -> list[Mailbox]:
+        return [
+            mailbox
+            for mailbox in self._by_name.values()
+            if any(binding.exchange == exchange for binding in mailbox.bindings)
+        ]

@@ -1,0 +1,73 @@
+"""The topics that stand for queues and exchanges, and the queues that need none."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from hashlib import sha256
+from typing import Any, Final
+
+#: The consumer group of every queue.
+GROUP: Final = "celery"
+
+_UUID: Final = r"[0-9a-f]{8}(?:-[0-9a-f]{4}){3}-[0-9a-f]{12}"
+_GENERATED: Final = re.compile(rf"{_UUID}|\.pidbox\Z")
+_REPLY: Final = re.compile(rf"(?:amq\.gen-)?{_UUID}")
+#: A name that is used unchanged. "__" is reserved for the suffixes below.
+_PLAIN: Final = re.compile(r"(?!.*__)(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,200}(?<!\.dlq)")
+_BAND: Final = re.compile(r"(.+)__p([0-9]{1,3})")
+_BROADCAST: Final = "__broadcast"
+_ID_BYTES: Final = 128
+
+
+class Names:
+    """The topic names under one prefix."""
+
+    def __init__(self, prefix: str) -> None:
+        self._prefix = prefix and f"{prefix}."
+        self.bindings = self._topic("celery") + "__bindings"
+        self.revoked = self._topic("celery") + "__revoked"
+
+    def queue(self, queue: str, band: int = 0) -> str:
+        """Return the topic that holds a queue's messages of one band of priorities."""
+        return self._topic(queue) + (f"__p{band}" if band else "")
+
+    def broadcast(self, exchange: str) -> str:
+        """Return the topic that carries an exchange's messages to temporary queues."""
+        return self._topic(exchange or "celery.replies") + _BROADCAST
+
+    def _topic(self, name: str) -> str:
+        name = self._prefix + name
+        if _PLAIN.fullmatch(name):
+            return name
+        return f"{re.sub(r'[^A-Za-z0-9._-]', '-', name)[:200]}__{digest(name)[:12]}"
+
+
+def split_band(topic: str) -> tuple[str, int]:
+    """Return the topic of the same queue's band 0, and the band of `topic`."""
+    parts = _BAND.fullmatch(topic)
+    return (parts[1], int(parts[2])) if parts else (topic, 0)
+
+
+def is_temporary(queue: str, *, short_lived: bool, arguments: Mapping[str, Any]) -> bool:
+    """Tell whether a queue belongs to one process, as those for control, events and replies do.
+
+    Its flags alone do not tell: workers can share a queue that has `auto_delete`.
+    """
+    return (short_lived or "x-expires" in arguments) and bool(_GENERATED.search(queue))
+
+
+def is_reply_queue(queue: str) -> bool:
+    """Tell whether a name has the form of a temporary queue that is addressed without an exchange."""
+    return bool(_REPLY.fullmatch(queue))
+
+
+def event_id(task_id: object) -> str:
+    """Return a task's id, or its hash if it is not a valid message id."""
+    text = str(task_id)
+    return text if text.isprintable() and 0 < len(text.encode()) <= _ID_BYTES else digest(text)
+
+
+def digest(text: str) -> str:
+    """Return the SHA-256 of any text, in hexadecimal."""
+    return sha256(text.encode(errors="surrogatepass")).hexdigest()

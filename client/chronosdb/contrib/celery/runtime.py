@@ -1,0 +1,63 @@
+"""The transport's clock, randomness, threads and sockets. They cooperate with gevent's patches."""
+
+from __future__ import annotations
+
+import socket
+import threading
+import time
+import uuid
+from collections.abc import Callable
+from contextlib import AbstractContextManager, suppress
+
+
+def now_s() -> float:
+    """Return the time of a monotonic clock."""
+    return time.monotonic()
+
+
+def new_id() -> str:
+    """Return a random UUID."""
+    return str(uuid.uuid4())
+
+
+def new_lock() -> AbstractContextManager[object]:
+    """Return a reentrant lock, because Celery cancels consumers in signal handlers."""
+    return threading.RLock()
+
+
+def start_daemon(function: Callable[[], None], name: str) -> None:
+    """Run `function` in a thread that does not delay interpreter exit."""
+    threading.Thread(target=function, name=name, daemon=True).start()
+
+
+class Waker:
+    """A file descriptor that any thread can make readable."""
+
+    def __init__(self) -> None:
+        self._reader, self._writer = socket.socketpair()
+        self._writer.setblocking(False)
+        self._woken = False
+
+    def fileno(self) -> int:
+        """Return the descriptor to wait for."""
+        return self._reader.fileno()
+
+    def wake(self) -> None:
+        """End the current or the next `wait`."""
+        if not self._woken:
+            self._woken = True
+            with suppress(OSError):  # It is closed.
+                self._writer.send(b"\0")
+
+    def wait(self, timeout_s: float | None) -> None:
+        """Wait for a `wake`. The caller must look for work afterwards."""
+        if self._reader.gettimeout() != timeout_s:
+            self._reader.settimeout(timeout_s)
+        with suppress(TimeoutError, BlockingIOError):
+            self._reader.recv(64)
+        self._woken = False
+
+    def close(self) -> None:
+        """Close the descriptors."""
+        self._reader.close()
+        self._writer.close()

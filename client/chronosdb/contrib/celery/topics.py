@@ -1,0 +1,36 @@
+"""The creation of topics on first use. One that exists keeps the settings that it has."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+from chronosdb.client import Conflict, NotFound
+from chronosdb.client.sync import SyncClient
+
+T = TypeVar("T")
+
+
+def has_topic(db: SyncClient, topic: str) -> bool:
+    """Tell whether a topic exists."""
+    try:
+        db.topic(topic)
+    except NotFound:
+        return False
+    return True
+
+
+def ensure_topic(db: SyncClient, topic: str, settings: Mapping[str, Any]) -> None:
+    """Create a topic unless it exists. Only creating it needs the `administer` grant."""
+    if not has_topic(db, topic):
+        with suppress(Conflict):  # Somebody else was faster.
+            db.create_topic(topic, **settings)
+
+
+def or_create(use: Callable[[], T], create: Callable[[], None]) -> T:
+    """Call `use`. If its topic is missing, call `create` and then `use` again."""
+    with suppress(NotFound):
+        return use()
+    create()
+    return use()

@@ -1,0 +1,150 @@
+"""The kombu transport: a connection's channels, and the wait for their messages."""
+
+from __future__ import annotations
+
+import math
+import os
+from importlib.metadata import packages_distributions, version
+from itertools import count
+from typing import Any, Final
+from urllib.parse import quote
+
+from kombu.transport import base
+
+from chronosdb.client import ConnectionLost, NotLeader, Overloaded, Timeout
+from chronosdb.contrib.celery.broker import Broker, shared_broker
+from chronosdb.contrib.celery.channel import EXCHANGE_TYPES, Channel
+from chronosdb.contrib.celery.priorities import STEPS, check_steps
+from chronosdb.contrib.celery.runtime import Waker, now_s
+from chronosdb.contrib.celery.settings import join_urls, read_settings
+
+#: How long deliveries may keep the worker's event loop from its acks, timers and results.
+_TURN_S: Final = 0.005
+
+
+class Transport(base.Transport):
+    """The transport of `chronos://` URLs. All those of a process share one client."""
+
+    can_parse_url = True
+    driver_type = "chronos"
+    driver_name = "chronosdb"
+    implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
+    connection_errors = (
+        *base.Transport.connection_errors,
+        *(ConnectionLost, NotLeader, Overloaded, Timeout),
+    )
+    recoverable_connection_errors = connection_errors
+
+    def __init__(self, client: Any, **kwargs: Any) -> None:
+        super().__init__(client, **kwargs)
+        # Celery hides `password` but shows `hostname`, and the client itself tries each node.
+        client.hostname, token = join_urls([client.hostname or "", *client.alt])
+        client.password, client.alt, client.cycle = token or client.password, [], None
+        options = client.transport_options
+        self._token = client.password
+        self._settings = read_settings(
+            client.hostname, self._token, client.ssl, options.get("global_keyprefix") or ""
+        )
+        self._steps = check_steps(options.get("priority_steps", STEPS))
+        self.channels: list[Channel] = []
+        self._channel_ids = count(1)
+        self._process = os.getpid()
+        #: Created for the first consumer, so that a producer needs no descriptors.
+        self._waker: Waker | None = None
+        self._loop: Any = None
+
+    @property
+    def has_event_loop(self) -> bool:
+        """Whether a worker's event loop receives the messages."""
+        return self._loop is not None
+
+    def driver_version(self) -> str:
+        """Return the version of the installed client."""
+        return version(packages_distributions()["chronosdb"][0])
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        """Return the broker URL, with its token hidden unless `include_password` is set."""
+        url, _ = join_urls([uri])
+        if not self._token:
+            return url
+        token = quote(self._token, safe="") if include_password else mask
+        return url.replace("://", f"://:{token}@", 1)
+
+    def establish_connection(self) -> Transport:
+        """Check that a node answers."""
+        self._broker().db.ping()
+        return self
+
+    def close_connection(self, connection: object) -> None:  # noqa: ARG002 - it is `self`
+        """Close the channels. The shared client stays open."""
+        try:
+            for channel in list(self.channels):
+                channel.close()
+        finally:
+            # A forked child shares the event loop's poller with its parent.
+            if self._waker is not None and self._process == os.getpid():
+                self.unregister_from_event_loop(self, self._loop)
+                self._waker.close()
+                self._waker = None
+
+    def create_channel(self, connection: object) -> Channel:  # noqa: ARG002 - it is `self`
+        """Open a channel."""
+        channel = Channel(self, self._broker(), next(self._channel_ids))
+        self.channels.append(channel)
+        return channel
+
+    def close_channel(self, connection: Any) -> None:
+        """Forget a channel that is closing."""
+        self.channels = [channel for channel in self.channels if channel is not connection]
+
+    def open_waker(self) -> Waker:
+        """Return the descriptor that says when `drain_events` may find a message."""
+        self._waker = self._waker or Waker()
+        return self._waker
+
+    def wake(self) -> None:
+        """Make the connection look for messages. Safe in any thread."""
+        if (waker := self._waker) is not None:
+            waker.wake()
+
+    def drain_events(self, connection: object, timeout: float | None = None, **_: Any) -> None:  # noqa: ARG002
+        """Pass one message to its consumer, or raise TimeoutError after `timeout` seconds."""
+        deadline_s = math.inf if timeout is None else now_s() + timeout
+        try:
+            while not self._deliver():
+                if (left_s := deadline_s - now_s()) <= 0:
+                    raise TimeoutError
+                self.open_waker().wait(None if timeout is None else left_s)
+        finally:
+            if self.has_event_loop:
+                self.wake()  # This call may have taken a wakeup from the loop.
+
+    def register_with_event_loop(self, connection: object, loop: Any) -> None:  # noqa: ARG002
+        """Have a worker's event loop deliver the messages."""
+        self._loop = loop
+        loop.add_reader(self.open_waker().fileno(), self._on_readable)
+
+    def unregister_from_event_loop(self, connection: object, loop: Any) -> None:  # noqa: ARG002
+        """Undo `register_with_event_loop`."""
+        self._loop = None
+        if loop is not None and self._waker is not None and self._waker.fileno() in loop.readers:
+            loop.remove(self._waker.fileno())
+
+    def _on_readable(self) -> None:
+        self.open_waker().wait(0)
+        until_s = now_s() + _TURN_S
+        while self._deliver():
+            if now_s() > until_s:
+                self.wake()
+                return
+
+    def _deliver(self) -> bool:
+        for channel in list(self.channels):
+            if channel.deliver():
+                if channel in self.channels:  # The channels take turns.
+                    self.channels = [*(one for one in self.channels if one is not channel), channel]
+                return True
+        return False
+
+    def _broker(self) -> Broker:
+        return shared_broker(self._settings, self._steps)

@@ -1,0 +1,81 @@
+"""A Celery application for tests. Its tasks append what they do to the file "runs"."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import time
+from pathlib import Path
+
+from celery import Celery, shared_task
+from celery.exceptions import Reject
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+
+
+def make_app(url: str, directory: Path, **settings: object) -> Celery:
+    app = Celery("celery_app", set_as_current=False)
+    (directory / "results").mkdir(exist_ok=True)
+    defaults = {
+        "broker_url": url,
+        "result_backend": f"file://{directory}/results",
+        "result_chord_retry_interval": 0.05,
+        "task_queues": [
+            Queue("celery"),
+            Queue("mail", Exchange("shop", "topic"), "mail.*"),
+            Broadcast("everybody"),
+        ],
+        "beat_schedule": {"tick": {"task": "record", "schedule": 0.2, "args": ["tick"]}},
+    }
+    app.conf.update(defaults | settings)
+    return app
+
+
+def note(label: str) -> None:
+    with Path("runs").open("a") as runs:
+        runs.write(json.dumps([label, time.time()]) + "\n")
+
+
+@shared_task(name="record")
+def record(label: str) -> str:
+    note(label)
+    return label
+
+
+@shared_task(name="total")
+def total(numbers: list[int], more: int = 0) -> int:
+    return more + (sum(numbers) if isinstance(numbers, list) else numbers)
+
+
+@shared_task(name="flaky", bind=True)
+def flaky(task, label: str, countdown: float) -> int:
+    note(label)
+    if task.request.retries < 2:
+        raise task.retry(countdown=countdown)
+    return task.request.retries
+
+
+@shared_task(name="blocked", acks_late=True)
+def blocked(label: str) -> None:
+    """Run until a file with the label's name exists."""
+    note(label)
+    while not Path(label).exists():
+        time.sleep(0.02)
+
+
+@shared_task(name="rejected", acks_late=True)
+def rejected() -> None:
+    raise Reject("no", requeue=False)
+
+
+@shared_task(name="fatal", bind=True, acks_late=True, reject_on_worker_lost=True)
+def fatal(task) -> str:
+    if not task.request.delivery_info["redelivered"]:
+        os.kill(os.getpid(), signal.SIGKILL)
+    return "second try"
+
+
+if settings := os.environ.get("TEST_CELERY"):
+    app = make_app(directory=Path.cwd(), **json.loads(settings))
+    app.set_default()

@@ -1,0 +1,93 @@
+"""Celery workers as processes, and the cleanup of the transport's shared clients."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import TypeVar
+
+from chronosdb.contrib.celery import broker
+from tests.contrib.celery_app import make_app
+
+T = TypeVar("T")
+
+
+def until(condition: Callable[[], T], timeout_s: float = 40) -> T:
+    deadline_s = time.monotonic() + timeout_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline_s, "timed out"
+        time.sleep(0.02)
+    return result
+
+
+def close_clients() -> None:
+    """Close the clients that would otherwise try to reach a stopped node until exit."""
+    while broker._brokers:
+        broker._brokers.popitem()[1].db.close()
+
+
+class Site:
+    """An application in this process, and the directory that it shares with its workers."""
+
+    def __init__(self, url: str, directory: Path, **settings: object) -> None:
+        self.directory = directory
+        self.app = make_app(url, directory, **settings)
+        self._settings = json.dumps({"url": url, **settings})
+        (directory / "runs").touch()
+
+    def send(self, task: str, *arguments: object, **options: object):
+        return self.app.tasks[task].apply_async(arguments, **options)
+
+    def labels(self) -> list[str]:
+        return [label for label, _ in self._runs()]
+
+    def times(self, label: str) -> list[float]:
+        return [at for one, at in self._runs() if one == label]
+
+    @contextmanager
+    def command(self, *words: str) -> Iterator[subprocess.Popen]:
+        """Run `celery`, and kill it with its children when the block ends."""
+        environment = {"TEST_CELERY": self._settings, "PYTHONPATH": str(Path(__file__).parent)}
+        log = self.directory / "log"
+        with log.open("ab") as output:
+            process = subprocess.Popen(
+                [Path(sys.executable).with_name("celery"), "-A", "celery_app", *words],
+                cwd=self.directory,
+                env=os.environ | environment | {"C_FORCE_ROOT": "1"},
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+        try:
+            yield process
+        finally:
+            if process.returncode is None:
+                with suppress(ProcessLookupError):
+                    os.killpg(process.pid, signal.SIGKILL)
+            process.wait()
+            sys.stdout.write(log.read_text())
+
+    @contextmanager
+    def worker(self, pool: str, *options: str, name: str = "one") -> Iterator[subprocess.Popen]:
+        """Run a worker, from when it is ready."""
+        log, ready = self.directory / "log", f"{name}@test ready"
+        before = log.read_text().count(ready) if log.exists() else 0
+        words = "worker", "-P", pool, "-n", f"{name}@test", "-l", "INFO", *options
+        with self.command(*words) as process:
+            until(lambda: log.read_text().count(ready) > before or process.poll() is not None)
+            assert process.poll() is None
+            yield process
+
+    def _runs(self) -> list[list]:
+        return [json.loads(line) for line in (self.directory / "runs").read_text().splitlines()]
+
+
+def result_of(result) -> object:
+    return result.get(timeout=40, interval=0.02)

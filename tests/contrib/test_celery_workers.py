@@ -1,0 +1,197 @@
+"""Real Celery workers whose only setting for ChronosDB is the broker URL."""
+
+from __future__ import annotations
+
+import datetime as dt
+import time
+
+import pytest
+import trio
+from celery import chain, chord, group
+from celery.exceptions import TaskRevokedError
+
+from chronosdb.client.sync import connect
+from tests.contrib.celery_support import Site, close_clients, result_of, until
+from tests.process.cluster_nodes import Cluster
+from tests.support.pki import Pki
+from tests.support.soak import soak
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _clients():
+    yield
+    close_clients()
+
+
+@pytest.fixture(scope="module")
+def db(server):
+    with connect(server) as client:
+        yield client
+
+
+@pytest.fixture(scope="module")
+def shop(server, tmp_path_factory):
+    """An application with a running prefork worker."""
+    site = Site(f"chronos://{server}", tmp_path_factory.mktemp("shop"))
+    with site.app, site.worker("prefork", "-c", "2", "-E"):
+        yield site
+
+
+@pytest.fixture
+def site(server, name, tmp_path):
+    """An application without a worker."""
+    site = Site(f"chronos://{server}/{name}", tmp_path, worker_prefetch_multiplier=1)
+    with site.app:
+        yield site
+
+
+def test_a_countdown_waits_in_the_database_under_the_tasks_id(shop, db):
+    due = dt.datetime.now(dt.UTC) + dt.timedelta(seconds=0.5)
+    far = shop.send("record", "far", countdown=30 * 86400)
+    assert result_of(shop.send("record", "near", eta=due)) == "near"
+    assert shop.times("near")[0] >= due.timestamp()
+    event = db.get("celery", far.id)
+    assert (event.state, event.meta["task"]) == ("pending", "record")
+    assert shop.app.control.inspect(limit=1, timeout=20).scheduled() == {"one@test": []}
+
+
+@pytest.mark.parametrize("countdown", [0, 0.1])
+def test_a_task_retries_under_its_id(shop, name, countdown):
+    assert result_of(shop.send("flaky", name, countdown)) == 2
+    first, second, third = shop.times(name)
+    assert min(second - first, third - second) >= countdown
+
+
+def test_chains_groups_and_chords(shop):
+    total = shop.app.tasks["total"]
+    header = group(total.s(n, 1) for n in range(5))
+    assert result_of(chain(chord(header, total.s()), total.s(100), app=shop.app)()) == 115
+
+
+def test_topic_exchanges_and_broadcasts(shop):
+    assert result_of(shop.send("record", "mail", queue="mail", routing_key="mail.sent")) == "mail"
+    assert result_of(shop.send("record", "all", queue="everybody", countdown=0.1)) == "all"
+
+
+def test_a_task_that_kills_its_process_is_requeued(shop):
+    assert result_of(shop.send("fatal")) == "second try"
+
+
+def test_a_rejected_task_is_a_dead_letter(shop, db):
+    task_id = shop.send("rejected").id
+    until(lambda: task_id in [letter.message_id for letter in db.dlq.list("celery")])
+
+
+@pytest.mark.parametrize("queue", ["celery", "everybody"])
+def test_revoking_removes_a_waiting_task(shop, db, queue):
+    result = shop.send("record", "revoked", countdown=86400, queue=queue)
+    result.revoke()
+    with pytest.raises(TaskRevokedError):
+        result_of(result)
+    assert (
+        db.get({"everybody": "everybody__broadcast"}.get(queue, queue), result.id).state == "fired"
+    )
+    assert not shop.times("revoked")
+
+
+def test_remote_control_can_add_a_queue(shop):
+    control = shop.app.control
+    assert control.ping(limit=1, timeout=20) == [{"one@test": {"ok": "pong"}}]
+    control.add_consumer("büro@1.dlq", reply=True, limit=1, timeout=20)
+    assert result_of(shop.send("record", "added", queue="büro@1.dlq")) == "added"
+
+
+def test_events_reach_a_monitor(shop):
+    seen = []
+    with shop.app.connection() as connection:
+        receiver = shop.app.events.Receiver(connection, handlers={"*": seen.append})
+        receiver.queue(connection).declare()
+        task_id = shop.send("record", "watched").id
+        for _ in receiver.itercapture(timeout=20):
+            types = [event["type"] for event in seen if event.get("uuid") == task_id]
+            receiver.should_stop = "task-succeeded" in types
+    assert types == ["task-received", "task-started", "task-succeeded"]
+
+
+def test_beat_sends_its_tasks(shop):
+    with shop.command("beat"):
+        until(lambda: len(shop.times("tick")) >= 3)
+
+
+def test_a_worker_honours_what_happened_while_none_ran(site):
+    prefetched = site.send("record", "prefetched")
+    with site.app.connection() as connection:
+        assert site.app.amqp.queues["celery"](connection).get().headers["id"] == prefetched.id
+    revoked = [
+        prefetched,
+        site.send("record", "queued"),
+        site.send("record", "late", countdown=9e6),
+    ]
+    site.send("record", "low", priority=9)
+    site.send("record", "high")
+    site.app.control.revoke([result.id for result in revoked])
+    with site.worker("threads", "-c", "1"):
+        until(lambda: "low" in site.labels() and {one.state for one in revoked} == {"REVOKED"})
+    assert site.labels() == ["high", "low"]
+
+
+@pytest.mark.parametrize("pool", ["gevent", soak("prefork"), soak("threads"), soak("solo")])
+def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp_path, pool):
+    site = Site(f"chronos://{server}/{name}", tmp_path, result_backend="rpc://")
+    db.create_topic(f"{name}.celery", ack_timeout_ms=300)
+    with site.app, site.worker(pool, "-c", "2") as worker:
+        assert site.app.control.ping(limit=1, timeout=20)
+        assert result_of(site.send("flaky", "retried", 0.05)) == 2
+        result = site.send("blocked", "long")
+        until(lambda: site.times("long"))
+        worker.terminate()
+        time.sleep(1)
+        assert db.story(f"{name}.celery", result.id).of("celery").state == "running"
+        (tmp_path / "long").touch()
+        assert worker.wait(30) == 0
+        until(result.ready)
+        site.app.backend.result_consumer.stop()
+    assert len(site.times("long")) == 1
+    assert db.group(f"{name}.celery", "celery").lag == 0
+
+
+@pytest.mark.soak
+def test_the_task_of_a_killed_worker_moves_to_another(site):
+    with site.worker("prefork", "-c", "1") as worker:
+        site.send("blocked", "long")
+        until(lambda: site.times("long"))
+        with site.worker("threads", name="two"):
+            worker.kill()
+            until(lambda: len(site.times("long")) == 2, timeout_s=10)
+
+
+@pytest.mark.soak
+async def test_a_countdown_runs_once_through_a_killed_worker_and_a_failover_with_tls(tmp_path):
+    pki = Pki(tmp_path / "pki")
+    nodes = Cluster(tmp_path / "nodes", pki=pki)
+
+    def scenario():
+        site = Site(f"chronos://:{pki.token}@{nodes.servers}?tls_ca={pki.ca}", tmp_path)
+        with site.app:
+            with site.worker("prefork", "-c", "2", "-Q", "celery"):
+                due_s = time.time() + 20
+                result = site.send("record", "due", countdown=20)
+            with site.worker("prefork", "-c", "2", "-Q", "celery"):
+                site.send("blocked", "long")
+                until(lambda: site.times("long"))
+                [leader] = trio.from_thread.run(nodes.leaders, "celery")
+                assert time.time() < due_s
+                trio.from_thread.run(nodes.kill, leader)
+                assert result_of(result) == "due"
+                (tmp_path / "long").touch()
+                stats = site.app.control.inspect(limit=1, timeout=20).stats()
+                with connect(nodes.servers, **nodes.credentials) as db:
+                    until(lambda: db.group("celery", "celery").lag == 0)
+        assert sorted(site.labels()) == ["due", "long"]
+        assert site.times("due")[0] >= due_s
+        assert pki.token not in f"{stats['one@test']} {(tmp_path / 'log').read_text()}"
+
+    async with nodes.running():
+        await trio.to_thread.run_sync(scenario)
