@@ -27,10 +27,10 @@ def until(condition: Callable[[], T], timeout_s: float = 40) -> T:
     return result
 
 
-def close_clients() -> None:
+def close_clients(addresses: str | None = None) -> None:
     """Close the clients that would otherwise try to reach a stopped node until exit."""
-    while broker._brokers:
-        broker._brokers.popitem()[1].db.close()
+    for key in [one for one in broker._brokers if addresses in {None, one[1].addresses}]:
+        broker._brokers.pop(key).db.close()
 
 
 class Site:

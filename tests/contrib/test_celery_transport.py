@@ -183,7 +183,7 @@ def test_a_waiting_task_is_replaced_only_by_another_with_an_eta(connection, db, 
     send(connection, "second", headers=task("a", TOMORROW))
     send(connection, "now", headers=task("a"))
     assert Receiver(connection).ack_all(1) == ["now"]
-    assert [one.json()["body"] for one in db.pending(f"{name}.jobs")] == ['"second"']
+    assert [one.json()["body"] for one in db.pending(f"{name}.jobs")] == ["second"]
 
 
 def test_a_producer_routes_by_bindings_that_another_process_declared(connection):

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import datetime as dt
+import subprocess
+import sys
 import time
 
 import pytest
@@ -13,16 +15,19 @@ from celery.exceptions import TaskRevokedError
 from chronosdb.client.sync import connect
 from tests.contrib.celery_support import Site, close_clients, result_of, until
 from tests.process.cluster_nodes import Cluster
+from tests.process.programs import Program
 from tests.support.pki import Pki
 from tests.support.soak import soak
+from tests.tidy.doc_runner import ADDRESS, steps
+from tests.tidy.repository import read
 
 pytestmark = pytest.mark.slow
 
 
 @pytest.fixture(scope="module", autouse=True)
-def _clients():
+def _clients(server):
     yield
-    close_clients()
+    close_clients(server)
 
 
 @pytest.fixture(scope="module")
@@ -133,8 +138,9 @@ def test_a_worker_honours_what_happened_while_none_ran(site):
     site.send("record", "high")
     site.app.control.revoke([result.id for result in revoked])
     with site.worker("threads", "-c", "1"):
-        until(lambda: "low" in site.labels() and {one.state for one in revoked} == {"REVOKED"})
+        until(lambda: "low" in site.labels() and all(one.ready() for one in revoked))
     assert site.labels() == ["high", "low"]
+    assert {one.state for one in revoked} == {"REVOKED"}
 
 
 @pytest.mark.parametrize("pool", ["gevent", soak("prefork"), soak("threads"), soak("solo")])
@@ -157,6 +163,17 @@ def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp
     assert db.group(f"{name}.celery", "celery").lag == 0
 
 
+def test_the_example_of_the_guide(server, db, name, tmp_path):
+    section = read("docs/integrations.md").split("## Celery\n")[1].split("\n## ")[0]
+    module, program = (step.body.replace(ADDRESS, f"{server}/{name}") for step in steps(section))
+    (tmp_path / "shop.py").write_text(module)
+    with Program(tmp_path, server, "celery", "-A", "shop", "worker", "-c", "1") as worker:
+        subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
+        trio.run(worker.prints, "remember order 8")
+        assert "order 7" not in worker.output
+    assert db.get(f"{name}.celery", "remind-7").state == "pending"
+
+
 @pytest.mark.soak
 def test_the_task_of_a_killed_worker_moves_to_another(site):
     with site.worker("prefork", "-c", "1") as worker:
@@ -170,7 +187,7 @@ def test_the_task_of_a_killed_worker_moves_to_another(site):
 @pytest.mark.soak
 async def test_a_countdown_runs_once_through_a_killed_worker_and_a_failover_with_tls(tmp_path):
     pki = Pki(tmp_path / "pki")
-    nodes = Cluster(tmp_path / "nodes", pki=pki)
+    nodes = Cluster(tmp_path / "nodes", ("--http", "off"), pki=pki)
 
     def scenario():
         site = Site(f"chronos://:{pki.token}@{nodes.servers}?tls_ca={pki.ca}", tmp_path)
@@ -194,4 +211,7 @@ async def test_a_countdown_runs_once_through_a_killed_worker_and_a_failover_with
         assert pki.token not in f"{stats['one@test']} {(tmp_path / 'log').read_text()}"
 
     async with nodes.running():
-        await trio.to_thread.run_sync(scenario)
+        try:
+            await trio.to_thread.run_sync(scenario)
+        finally:
+            close_clients(nodes.servers)

@@ -6,6 +6,7 @@ import socket
 import threading
 import time
 import uuid
+import weakref
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 
@@ -37,6 +38,9 @@ class Waker:
         self._reader, self._writer = socket.socketpair()
         self._writer.setblocking(False)
         self._woken = False
+        # Celery never closes the connections in its pools.
+        for end in (self._reader, self._writer):
+            weakref.finalize(self, end.close).atexit = False
 
     def fileno(self) -> int:
         """Return the descriptor to wait for."""
