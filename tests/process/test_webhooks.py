@@ -97,7 +97,7 @@ async def test_the_command_and_the_blocking_client_manage_a_webhook(tmp_path):
 async def test_every_event_arrives_while_leaders_are_killed_and_the_receiver_fails(tmp_path):
     rng = Random(0)
     async with loopback_receiver() as receiver:
-        cluster = Cluster(tmp_path, receiver.flags)
+        cluster = Cluster(tmp_path, (*receiver.flags, "--http", "off"))
         async with cluster.running(), connect(cluster.servers, timeout=30) as db:
             await db.create_topic("t", 6)
             issued = await db.webhooks.create("t", "g", receiver.origin, timeout=1, backoff_max=1)
