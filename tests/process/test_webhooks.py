@@ -74,8 +74,6 @@ async def test_the_command_and_the_blocking_client_manage_a_webhook(tmp_path):
         options = (*receiver.flags, "--http", http, "--log-level", "debug")
         async with NodeProcess(tmp_path / "data", tmp_path / "log", options) as node:
             await node.start()
-            async with connect(node.address) as db:
-                await db.create_topic("orders")
             command = partial(chronos, "webhook", node=node)
             flags = ("--url", f"{receiver.origin}/due", "--timeout", "5s", "--json")
             created = json.loads((await command("create", "orders", "billing", *flags)).out)

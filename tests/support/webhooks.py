@@ -68,6 +68,7 @@ class Receiver:
         self.streams = set()
         self._now_ms = now_ms
         self._concurrent = 0
+        self._answered = trio.lowlevel.ParkingLot()
 
     @property
     def accepted(self):
@@ -77,8 +78,9 @@ class Receiver:
     async def until(self, accepted, within_s=3600):
         """Wait until this many different events have been accepted."""
         with trio.fail_after(within_s):
-            while len(set(self.accepted)) < accepted:  # noqa: ASYNC110
-                await trio.sleep(0.05)
+            while len(set(self.accepted)) < accepted:
+                await self._answered.park()
+            await trio.sleep(0.05)  # For the ack.
 
     async def disconnect(self):
         for stream in list(self.streams):
@@ -111,6 +113,7 @@ class Receiver:
         if isinstance(answer, bytes):
             return answer
         call.status, extra = answer if isinstance(answer, tuple) else (answer, {})
+        self._answered.unpark_all()
         lines = "".join(f"{name}: {value}\r\n" for name, value in extra.items())
         return f"HTTP/1.1 {call.status} X\r\ncontent-length: 0\r\n{lines}\r\n".encode()
 

@@ -42,8 +42,8 @@ SCHEDULE_MARKS_MAX = 256
 #: Users and roles together.
 ACCOUNTS_MAX = 10_000
 ACCOUNT_BYTES_TOTAL_MAX = 16 * 1024 * 1024
-#: Each webhook has a sender, and a listing of all of them fits one frame.
-WEBHOOKS_MAX = 1_000
+#: Even an idle webhook has a sender, which waits on each leader of its topic.
+WEBHOOKS_MAX = 250
 WEBHOOK_BYTES_MAX = 4 * 1024
 CLIENT_ID_CHARS_MAX = 128
 

@@ -52,7 +52,7 @@ async def test_the_http_api_manages_a_webhook(clock):
         ({"rate": float("nan")}, "rate"),
         ({"max_attempts": 0}, "max_attempts"),
         ({"backoff": "1d"}, "backoff_max"),
-        ({"mode": "ordered"}, "'shared' or 'keyed'"),
+        ({"mode": "ordered"}, "'keyed' or 'fair'"),
     ],
 )
 async def test_a_bad_setting_creates_nothing(clock, settings, text):

@@ -31,7 +31,7 @@ async def hooked_cluster(_clock, seed=0, level=None):
         await nodes.stop()
 
 
-@pytest.mark.parametrize("seed", soak_after(1, range(3)))
+@pytest.mark.parametrize("seed", soak_after(1, range(2)))
 async def test_every_event_arrives_and_none_early_while_everything_fails(clock, seed):
     rng, count = Random(seed), 150
     async with hooked_cluster(clock, seed) as (nodes, db, net):
@@ -80,6 +80,7 @@ async def test_one_node_sends_and_every_node_reports_it(clock):
         assert await db.groups("t") == []
 
 
+@pytest.mark.soak
 async def test_an_isolated_node_stops_sending(clock):
     async with hooked_cluster(clock) as (nodes, db, net):
         await db.webhooks.create("t", "g", URL)

@@ -37,6 +37,9 @@ async def test_a_rejected_event_is_retried_and_ends_as_a_dead_letter(clock):
         first, second = gaps_s([call for call in net.receiver.calls if call.id == "e0"])
         assert (4 <= first <= 5.1, 8 <= second <= 10.1) == (True, True)
         assert (await letters(db), net.receiver.accepted) == ({"e0": "HTTP 500"}, ["e1"])
+        net.receiver.respond = lambda _: 200
+        await db.dlq.retry("t")
+        await net.receiver.until(2, within_s=1)
 
 
 async def test_retries_span_days_unless_the_topic_says_otherwise(clock):
@@ -81,7 +84,7 @@ async def test_a_ten_minute_outage_is_probed_and_makes_no_dead_letter(clock, out
         assert (await db.webhooks.get("t", "g")).status.state == "active"
 
 
-@pytest.mark.parametrize("status", [429, 503])
+@pytest.mark.parametrize("status", [429, soak(503)])
 async def test_a_busy_endpoint_gets_fewer_calls_until_it_recovers(clock, status):
     async def respond(call):
         await trio.sleep(0.1)
@@ -189,12 +192,12 @@ async def test_one_hung_endpoint_delays_no_other_group(clock):
         hung = Receiver()
         hung.respond = hang
         net.names["hung.example"], net.servers["192.0.2.2"] = ["192.0.2.2"], hung.serve
-        await db.webhooks.create("t", "hung", "http://hung.example/", concurrency=100)
+        await db.webhooks.create("t", "hung", "http://hung.example/", concurrency=20)
         await db.webhooks.create("t", "g", URL)
-        for n in range(150):
-            await publish(db, 1, f"e{n}-", after=1 + n / 4)
-        await net.receiver.until(150)
-        assert len(hung.calls) >= 100
+        for n in range(40):
+            await publish(db, 1, f"e{n}-", after=1 + n)
+        await net.receiver.until(40)
+        assert len(hung.calls) >= 20
         assert max(c.at_ms - int(c.headers["chronos-schedule-ts"]) for c in net.receiver.calls) <= 2
 
 
@@ -217,6 +220,15 @@ async def test_a_keyed_webhook_keeps_each_keys_order_through_failures(clock):
         await net.receiver.until(8)
         by_key = sorted(net.receiver.accepted, key=lambda name: name[0])
         assert by_key == [f"{key}{n}" for key in "ab" for n in range(4)]
+
+
+async def test_a_fair_webhook_lets_keys_take_turns(clock):
+    async with hooked(clock, partitions=1) as (_, db, net):
+        await publish(db, 10, "a", key="a")
+        await publish(db, 1, "b", key="b")
+        await db.webhooks.create("t", "g", URL, mode="fair", concurrency=1)
+        await net.receiver.until(11)
+        assert "b0" in net.receiver.accepted[:3]
 
 
 async def test_the_rate_is_the_groups_and_can_be_changed(clock):

@@ -58,7 +58,7 @@ class Webhooks:
         group: str,
         url: str,
         *,
-        mode: Literal["shared", "keyed"] | None = None,
+        mode: Literal["shared", "keyed", "fair"] | None = None,
         start: Time = "earliest",
         **settings: Unpack[WebhookOptions],
     ) -> IssuedSecret:
@@ -68,8 +68,9 @@ class Webhooks:
             topic: The group's topic.
             group: The group, which is created unless it exists.
             url: The endpoint. The nodes must allow its origin with `--webhook-allow`.
-            mode: "keyed" sends the events of each key one at a time, in order. By default, an
-                existing group keeps its mode and a new one is "shared".
+            mode: "keyed" sends the events of each key one at a time, in order, and "fair" lets
+                keys take turns. By default, an existing group keeps its mode and a new one is
+                "shared".
             start: Where a new group starts: "earliest", "latest" or a time.
             **settings: `concurrency`, `rate`, `timeout`, `max_attempts`, `backoff`, `backoff_max`.
 
@@ -77,8 +78,10 @@ class Webhooks:
             InvalidArgument: the URL is malformed or not allowed, or a setting is out of bounds.
             Conflict: the webhook exists, or its group has another mode.
         """
-        if mode not in {None, "shared", "keyed"}:
-            raise InvalidArgument(f"a webhook's mode must be 'shared' or 'keyed', not {mode!r:.40}")
+        if mode not in {None, "shared", "keyed", "fair"}:
+            raise InvalidArgument(
+                f"a webhook's mode must be 'shared', 'keyed' or 'fair', not {mode!r:.40}"
+            )
         place, given = (
             check_start(start, "start", self._seams.now_ms()),
             webhook_settings(url, **settings),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from typing import Any, TypeVar
 
 import click
 
-from chronosdb.client import Client, IssuedSecret, Webhook
+from chronosdb.client import Client, IssuedSecret, NotFound, Webhook
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.time_options import cli_start, tz_option
@@ -50,8 +51,8 @@ def webhook() -> None:
 @_settings
 @click.option(
     "--mode",
-    type=click.Choice(["shared", "keyed"]),
-    help="keyed: send the events of each key one at a time, in order."
+    type=click.Choice(["shared", "keyed", "fair"]),
+    help="keyed: send the events of each key one at a time, in order. fair: keys take turns."
     "  [default: the mode of the group, or shared if it is new]",
 )
 @click.option(
@@ -65,8 +66,16 @@ def webhook() -> None:
 @tz_option
 @pass_app
 def create(app: App, /, topic: str, group: str, url: str, **settings: Any) -> None:
-    """Create a webhook, and print its signing secret, once."""
-    _show_secret(app, app.run(lambda db: db.webhooks.create(topic, group, url, **settings)))
+    """Create a webhook, and print its signing secret, once. A missing topic is created too."""
+
+    async def run(db: Client) -> IssuedSecret:
+        with suppress(NotFound):  # A refused URL is reported first, and leaves nothing behind.
+            return await db.webhooks.create(topic, group, url, **settings)
+        await db.create_topic(topic)
+        app.output.note(f'topic "{topic}" did not exist, and was created with default settings')
+        return await db.webhooks.create(topic, group, url, **settings)
+
+    _show_secret(app, app.run(run))
 
 
 @webhook.command("list")

@@ -107,7 +107,7 @@ class CreateWebhook(Request[WebhookIssued], frozen=True, array_like=True, tag=42
     topic: Name
     group: Name
     settings: WebhookSettings
-    mode: Literal["shared", "keyed"] | None
+    mode: Literal["shared", "keyed", "fair"] | None
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     token: _Token
 

@@ -26,7 +26,7 @@ from chronosdb.wire.errors import Conflict
 _MEMBER: Final = "chronos.http"
 _IDLE_S: Final = 1.0
 #: Beyond this many waiting groups another node has to poll, so that its other requests get through.
-_WATCHES_MAX: Final = 64
+WATCHES_MAX: Final = 64
 
 
 class PullServer:
@@ -59,7 +59,7 @@ class PullServer:
         async with self._member(key, request.mode or "shared", request.start) as member:
             if request.limit:
                 frames = await member.take(request.limit)
-            elif node == self._me or self._watches[node] < _WATCHES_MAX:
+            elif node == self._me or self._watches[node] < WATCHES_MAX:
                 self._watches[node] += 1
                 try:
                     await member.watch(node, request.wait_ms / 1000)

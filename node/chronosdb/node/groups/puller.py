@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import PULL
 from chronosdb.node.groups.pull_member import PULL_BYTES
-from chronosdb.node.groups.pull_server import pull_mode
+from chronosdb.node.groups.pull_server import WATCHES_MAX, pull_mode
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
@@ -151,7 +151,8 @@ class Puller:
                     if (await self._fanout.request(node, watch, Pulled)).ready:
                         ready.append(node)
                         nursery.cancel_scope.cancel()
-                await trio.sleep(_POLL_S)
+                # However many groups wait, their polls add up to a bounded rate.
+                await trio.sleep(_POLL_S * max(len(self._watching) / WATCHES_MAX, 1))
 
         async with trio.open_nursery() as nursery:
             nursery.cancel_scope.relative_deadline = _WATCH_MS / 1000

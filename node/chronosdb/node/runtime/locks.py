@@ -17,6 +17,10 @@ class KeyedLock(Generic[K]):
     def __init__(self) -> None:
         self._locks: dict[K, trio.Lock] = {}
 
+    def __len__(self) -> int:
+        """Return the number of keys whose lock is held or awaited."""
+        return len(self._locks)
+
     def is_held(self, key: K) -> bool:
         """Return whether a task holds or awaits the lock for `key`."""
         return key in self._locks

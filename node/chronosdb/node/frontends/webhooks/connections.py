@@ -9,9 +9,11 @@ from __future__ import annotations
 import logging
 import ssl
 from collections import deque
+from collections.abc import AsyncIterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final, NamedTuple
+from functools import lru_cache
+from typing import Final, NamedTuple, cast
 
 import httpcore
 import trio
@@ -110,9 +112,10 @@ class _Link(httpcore.AsyncNetworkStream):
             raise NoResponse("timeout") from None
         except httpcore.RemoteProtocolError:
             raise NoResponse("malformed response" if self.received else "no response") from None
+        # httpcore closes the response itself if reading fails or is cancelled.
         with trio.move_on_after(_BODY_S), suppress(NoResponse, httpcore.RemoteProtocolError):
-            await response.aread()
-        with trio.CancelScope(shield=True):
+            async for _ in cast("AsyncIterable[bytes]", response.stream):
+                pass
             await response.aclose()
         values = (value for name, value in response.headers if name.lower() == b"retry-after")
         return Response(response.status, next(values, b""))
@@ -125,8 +128,10 @@ class _Link(httpcore.AsyncNetworkStream):
     async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
         if self._unsent:
             request, self._unsent = b"".join(self._unsent), []
-            with suppress(*_BROKEN):  # An endpoint may respond before it has read everything.
-                await self._stream.send_all(request)
+            sent = self._stream.send_now(request) if isinstance(self._stream, Stream) else 0
+            if sent < len(request):
+                with suppress(*_BROKEN):  # An endpoint may respond before it has read everything.
+                    await self._stream.send_all(memoryview(request)[sent:])
         if self.received >= _RESPONSE_BYTES_MAX:
             raise NoResponse(f"response headers over {_RESPONSE_BYTES_MAX} bytes")
         try:
@@ -156,14 +161,14 @@ class Connections:
         self, origin: Origin, path: str, headers: Headers, body: bytes, timeout_s: float
     ) -> Response:
         """Send one request, or raise NoResponse."""
-        url = httpcore.URL(scheme=origin.scheme, host=origin.host, port=origin.port, target=path)
-        framing = [(b"host", origin.authority.encode()), (b"content-length", b"%d" % len(body))]
-        request = httpcore.Request(b"POST", url, headers=framing + headers, content=body)
+        url, pooled_as, host = _parts(origin, path)
+        request = httpcore.Request(b"POST", url, content=body)
+        request.headers = [(b"host", host), (b"content-length", b"%d" % len(body)), *headers]
         deadline_s = trio.current_time() + timeout_s
         await self.close_idle()
         while self._idle:
             link = self._idle.pop()
-            if not link.http.can_handle_request(url.origin):
+            if not link.http.can_handle_request(pooled_as):
                 await link.aclose()
                 continue
             # The endpoint may have closed the connection while it was idle, silently or with 408.
@@ -176,7 +181,7 @@ class Connections:
                 if response.status != _REQUEST_TIMEOUT:
                     return response
             break
-        link = _Link(url.origin, await self._open(origin, deadline_s))
+        link = _Link(pooled_as, await self._open(origin, deadline_s))
         return await self._exchange(link, request, deadline_s)
 
     async def close_idle(self, idle_s: float = _IDLE_S) -> None:
@@ -208,6 +213,12 @@ class Connections:
             raise NotSent(f"{step}: timeout") from None
         except (OSError, ValueError, *_BROKEN) as error:  # ValueError: TLS refuses the host name.
             raise NotSent(f"{step}: {_cause(error)}") from None
+
+
+@lru_cache(maxsize=256)
+def _parts(origin: Origin, path: str) -> tuple[httpcore.URL, httpcore.Origin, bytes]:
+    url = httpcore.URL(scheme=origin.scheme, host=origin.host, port=origin.port, target=path)
+    return url, url.origin, origin.authority.encode()
 
 
 def _cause(error: BaseException) -> str:
