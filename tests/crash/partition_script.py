@@ -21,8 +21,9 @@ from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
+from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.records import Kind, RetryRow, SettleReason, read_batch
-from chronosdb.node.partition.trimming.trimmer import RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
@@ -113,7 +114,7 @@ class Expected:
 class PartitionScript:
     """A random partition workload with several restarts, determined by its seed."""
 
-    def __init__(self, seed: int) -> None:
+    def __init__(self, seed: int, *, compacts: bool = False) -> None:
         self.tally = Tally()
         self._seed = seed
         self._rng = Random(f"{seed} partition")
@@ -125,6 +126,8 @@ class PartitionScript:
         self._clock = Clock(WallClock(START_MS))
         self._expected = Expected()
         self._retention = self._rng.choice((RETENTION, RetentionLimits()))
+        if compacts:
+            self._retention = RetentionLimits(compacts=True)
 
     def run(self) -> Tally:
         """Run the workload and check every crash state."""
@@ -215,7 +218,7 @@ class PartitionScript:
                 message_id = rng.choice(list(truth.sent))
             payload = truth.sent.setdefault(message_id, message_id * rng.choice((0, 5, 50)))
             due_ms = START_MS + int(message_id) * 379 % 12_000
-            rows.append(Row(message_id, due_ms, b"", b"", payload))
+            rows.append(Row(message_id, due_ms, self._key_of(message_id), b"", payload))
 
         def stored(answer: Placement | ChronosError) -> None:
             assert isinstance(answer, Placement), answer
@@ -225,6 +228,9 @@ class PartitionScript:
                 assert known == row.message_id, "I6: two events at one offset"
 
         partition.publish(EventBatch(encode_batch(rows)), stored)
+
+    def _key_of(self, message_id: bytes) -> bytes:
+        return b"k%d" % (int(message_id) % 4) if self._retention.compacts else b""
 
     def cancel(self, partition: Partition) -> None:
         """Cancel a random event, which may already have fired."""
@@ -288,8 +294,22 @@ class PartitionScript:
         rebuilt = PartitionState(log, IDENTITY.log_id, MemoryKV(), now_ms)
         rebuilt.recover()
         model.compare(rebuilt, now_ms)
+        if self._retention.compacts:
+            for state in (recovered, rebuilt):
+                self._check_kept(state, model)
         assert recovered.epoch == rebuilt.epoch
         assert recovered.applied_lsn == rebuilt.applied_lsn == log.end_lsn
+
+    def _check_kept(self, state: PartitionState, model: Model) -> None:
+        """Assert that the last fired event of each key can be read at its position."""
+        reader = EventReader(state.index.log, state.carried, kept=state.kept)
+        last = {self._key_of(model.ids[offset]): at for at, offset in enumerate(model.fired)}
+        for position in last.values():
+            [offset] = reader.fired([(position, position + 1)]).offsets.tolist()
+            assert offset == model.fired[position], f"I6: position {position} has moved"
+            stored = reader.stored(offset)
+            payload = stored.batch.payload(offset - stored.start)
+            assert payload == self._expected.sent[model.ids[offset]], "I2: a kept event changed"
 
     def _recover(
         self, disk: MemoryDisk, store: MemoryKV, now_ms: int

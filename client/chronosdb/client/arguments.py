@@ -31,6 +31,7 @@ from chronosdb.wire.limits import (
     NAME_PATTERN,
 )
 from chronosdb.wire.messages import WebhookSettings
+from chronosdb.wire.retention import cleanup_number
 from chronosdb.wire.times import is_now
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
 
@@ -97,6 +98,8 @@ def check_setting(name: str, value: object) -> int:
             raise InvalidArgument(f"invalid {name}: {error}") from None
     if name == "acks" and isinstance(value, str):
         value = check_acks(value)
+    if name == "cleanup" and isinstance(value, str):
+        value = cleanup_number(value)
     if isinstance(value, str):
         raise InvalidArgument(f"invalid {name}: {_shown(value)} is not a whole number")
     return check_count(name, value, -(2**63), 2**63 - 1)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import struct
 import zlib
 from array import array
+from itertools import islice
 from typing import TYPE_CHECKING, Final
 
 import numpy as np
@@ -115,6 +116,10 @@ class PendingSet:
         if len(found) == len(requested):
             return None
         return np.isin(offsets, _offsets_of(found))
+
+    def following(self, start: int, count: int) -> list[int]:
+        """Return the first `count` offsets from `start` on."""
+        return list(islice(self._bitmap.iter_equal_or_larger(start), count))
 
     def between(self, start: int, stop: int) -> PendingSet:
         """Return a new set with the offsets in `[start, stop)`."""

@@ -13,6 +13,7 @@ import pytest
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.keep import Keep
 from chronosdb.node.partition.stored.records import (
     FailureNote,
     GroupSnapshot,
@@ -69,6 +70,7 @@ def example_records() -> list[Draft]:
         records.withdraw([(0, 1)], second, 1),
         records.failure(FailureNote("billing", runs, 1, "bad", True, error, None), second, 1),
         records.erase(records.Erasure((2).to_bytes(8, "little"), [], b""), second, 1),
+        Keep(0, 2, 2, 0, None, np.array([1, 0, second, second]).tobytes()).draft(second, 1),
         records.seal(second, 1),
     ]
 

@@ -8,7 +8,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from chronosdb.node.partition.trimming.trimmer import RetentionLimits, may_delete
+from chronosdb.node.partition.trimming.limits import RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import may_delete
 from chronosdb.wal import Point, SegmentInfo
 from tests.node.partition.support import DAY_MS
 from tests.support.in_process import START_MS, broker

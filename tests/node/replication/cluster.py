@@ -19,7 +19,8 @@ from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
-from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions

@@ -19,7 +19,7 @@ from trio.testing import MockClock
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.trimming.trimmer import RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.options import ReplicationOptions

@@ -12,7 +12,7 @@ from trio.testing import MockClock
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.integrity.quarantine import awaiting_republish
 from chronosdb.node.partition.partition_id import PartitionId
-from chronosdb.node.partition.trimming.trimmer import RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.proposals import Placement

@@ -67,7 +67,7 @@ def topic() -> None:
     callback=parsed_by(_parse_setting),
     help="Override a node default for this topic: max_attempts=3, ack_timeout_ms=5m, backoff_ms,"
     " backoff_max_ms, dedup_window_ms=3d, retention=7d, retention_bytes=10GB,"
-    " max_delay_ms=30d, max_pending=1000000. Repeatable.",
+    " max_delay_ms=30d, max_pending=1000000, cleanup=compact, tombstone_ms=1d. Repeatable.",
 )
 @pass_app
 def create(app: App, /, name: str, partitions: int, settings: _Settings, **safety: Any) -> None:

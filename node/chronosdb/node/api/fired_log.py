@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from typing import Final, NamedTuple
 
 from chronosdb.node.api.operation import client_error
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Slice, first_since
 from chronosdb.node.partition.stored.targeted import GroupFilter
 from chronosdb.raft import TopicInfo
@@ -16,6 +18,8 @@ from chronosdb.wire.errors import NotLeader, Overloaded
 
 #: A reader at most this far behind is served from memory. A backlog is faster from the index.
 _TAIL: Final = 1024
+#: Kafka's batches number their records with 32 bits.
+_SPAN_MAX: Final = 2**30
 
 
 class PositionRange(NamedTuple):
@@ -30,10 +34,12 @@ class FiredEvents(NamedTuple):
     """The events at consecutive positions from `start`, except those that no reader may see."""
 
     start: int
-    #: The due time at each position, including the hidden ones.
-    due_ms: list[int]
-    #: Runs of events: the index into `due_ms` of the first, a batch, and its rows.
+    #: The due times by distance from `start`. Only compacted positions are missing.
+    due_ms: list[int] | dict[int, int]
+    #: Runs of events: the first one's distance from `start`, a batch, and its rows.
     runs: list[tuple[int, EventBatch, range]]
+    #: The number of positions, if that is not the length of `due_ms`.
+    span: int | None = None
 
 
 class FiredLog:
@@ -66,33 +72,60 @@ class FiredLog:
     async def read(self, position: int, nbytes: int, now_ms: int) -> FiredEvents:
         """Read about `nbytes` bytes of events, and at least one position. Raises ChronosError."""
         partition = self._partition
-        end = partition.committer.end_position
-        slices: list[Slice] = []
-        if (
-            end - position <= _TAIL
-            and (due := partition.events.cached.fired([(position, end)])).size
-        ):
-            slices = partition.events.shown(due.offsets, partition.dispatcher.in_memory(due))
-        if not slices:
-            try:
-                due, pages = await partition.events.at_positions(
-                    [(position, end)], nbytes, skip_lost=True
-                )
-            except WalError as error:
-                if partition.stopping or isinstance(error, OutOfRange):
-                    raise Overloaded("the log changed during the read; try again") from None
-                raise client_error(error) from error
-            slices = [Slice(page, 0, page.batch.count) for page in pages]
         # No group has an empty name, so dead letters that are retried for one group stay hidden.
         visible = GroupFilter("", max(now_ms, partition.committer.last_ts_ms), now_ms)
+        try:
+            if position < partition.state.kept.end:
+                return await self._read_compacted(position, nbytes, visible)
+            due, slices = await self._read(position, nbytes)
+        except WalError as error:
+            if partition.stopping or isinstance(error, OutOfRange):
+                raise Overloaded("the log changed during the read; try again") from None
+            raise client_error(error) from error
         runs = [(at, s.stored.batch, range(s.start, s.stop)) for at, s in visible.pieces(slices)]
         return FiredEvents(position, due.due_ms[: visible.done].tolist(), runs)
+
+    async def _read(self, position: int, nbytes: int) -> tuple[Due, list[Slice]]:
+        events, end = self._partition.events, self._partition.committer.end_position
+        if (
+            end - position <= _TAIL
+            and (due := events.cached.fired([(position, end)])).size
+            and (slices := self._partition.dispatcher.in_memory(due))
+        ):
+            return due, events.shown(due.offsets, slices)
+        due, pages = await events.at_positions([(position, end)], nbytes, skip_lost=True)
+        return due, [Slice(page, 0, page.batch.count) for page in pages]
+
+    async def _read_compacted(
+        self, position: int, nbytes: int, visible: GroupFilter
+    ) -> FiredEvents:
+        events = self._partition.events
+        if (
+            found := await events.in_thread(partial(self._partition.state.kept.read, position))
+        ) is None:
+            raise OutOfRange(f"position {position} has just been deleted")
+        stop = min(found[1], position + _SPAN_MAX)
+        rows, pages = found[0].between(position, stop), []
+        if len(rows.offsets):
+            pages = await events.pages(rows.offsets, nbytes, events.reader(skip_lost=True))
+        places = (rows.positions - position).tolist()
+        runs = [
+            (places[at + i - piece.start], piece.stored.batch, range(i, i + 1))
+            for at, piece in visible.pieces(Slice(page, 0, page.batch.count) for page in pages)
+            for i in range(piece.start, piece.stop)
+        ]
+        span = places[visible.done] if visible.done < len(places) else stop - position
+        return FiredEvents(
+            position, dict(zip(places, rows.due_ms.tolist(), strict=True)), runs, span
+        )
 
     async def first_since(self, time_ms: int) -> tuple[int, int] | None:
         """Return the position and fire time of the first event that fired at or after `time_ms`."""
         log, (start, end, _) = self._partition.history().log, self.positions
 
         def find() -> tuple[int, int] | None:
+            if (kept := self._partition.state.kept.first_since(time_ms)) is not None:
+                return kept
             record = first_since(log, time_ms)
             position = end if record is None else max(start, record.position)
             return (position, log.at_position(position).ts_ms) if position < end else None

@@ -66,7 +66,7 @@ from chronosdb.node.monitoring.prometheus import PrometheusExporter
 from chronosdb.node.monitoring.stats import NodeDetails, Stats
 from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.trimming.trimmer import RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.budget import Budget

@@ -12,7 +12,7 @@ from chronosdb.node.partition.partition import Partition, options_for, retention
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.removal import remove_orphans, remove_partition
-from chronosdb.node.partition.trimming.trimmer import RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.views.dedup_memory import DedupMemory
 from chronosdb.node.partition.views.state import saved_meta
 from chronosdb.node.partition.views.timer_memory import TimerMemory

@@ -66,6 +66,8 @@ class Retention:
 
 
 def _interval_ms(trimmer: LogTrimmer) -> int:
+    if trimmer.limits.compacts:
+        return _INTERVAL_MIN_MS
     if not trimmer.limits:
         return _INTERVAL_MAX_MS
     return min(max(trimmer.min_age_ms // _CHECKS_PER_PERIOD, _INTERVAL_MIN_MS), _INTERVAL_MAX_MS)

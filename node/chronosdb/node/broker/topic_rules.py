@@ -65,6 +65,8 @@ def default_settings(defaults: PartitionDefaults, replication: int) -> dict[str,
         "max_pending": defaults.commit.max_pending,
         "retention_ms": defaults.retention.ms,
         "retention_bytes": defaults.retention.nbytes,
+        "cleanup": 0,
+        "tombstone_ms": defaults.retention.tombstone_ms,
     }
 
 

@@ -77,7 +77,7 @@ class Withdrawer:
         return m.WithdrawnWhere(NO_REQUEST, count, following)
 
     def _first_unsettled(self, leader: Partition) -> int:
-        first, groups = leader.state.first_position, leader.state.groups
+        first, groups = leader.state.trimmed_position, leader.state.groups
         return max(first, min((group.cursor.low for group in groups.values()), default=0))
 
     async def _withdraw(

@@ -55,6 +55,7 @@ _TURN: Final = 4096
 _READER_S: Final = 60.0
 #: Copying a slice into a frame counts for this many events of a turn.
 _SLICE_COST: Final = 4
+_GAPS_PER_TURN: Final = 512
 #: Failed deliveries in one RETRY record.
 _RETRY_ROWS: Final = 4096
 #: Smaller backward steps of the clock do not adjust leases and retries.
@@ -128,6 +129,8 @@ class _Group:
     #: The latest SETTLE proposal per reason. More positions can be added while it is open.
     settling: dict[SettleReason, SettleProposal] = field(default_factory=dict)
     turn: int = 0
+    #: The positions below this that compaction has removed are settled.
+    gapless: int = 0
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
     reclaimer: Reclaimer = field(default_factory=Reclaimer)
@@ -738,6 +741,15 @@ class Dispatcher:
             with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
                 self.purge(name, [(0, first)], SettleReason.PURGED, _ignore)
 
+    def _skip_compacted(self, group: _Group, end: int) -> int:
+        """Settle the next positions that compaction has removed; return where deliveries must stop."""
+        kept, start = self._state.kept, max(group.gapless, group.queue.cursor.low)
+        gaps, group.gapless = kept.gaps(start, _GAPS_PER_TURN)
+        if runs := self._acked(group, gaps, self._committer.end_position):
+            self._settle(group.name, runs, SettleReason.PURGED, _ignore)
+        self.wake()
+        return min(end, group.gapless)
+
     def _open(self, name: str) -> _Group:
         group = self._groups.get(name)
         if group is None:  # A new leader opens a group only when a member joins.
@@ -753,6 +765,7 @@ class Dispatcher:
         """
         is_open = group.letter_bytes < _LETTER_BYTES_MAX and group.name not in self.held
         end = self._committer.end_position if is_open else 0
+        end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
         taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP

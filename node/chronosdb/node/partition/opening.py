@@ -20,7 +20,8 @@ from chronosdb.node.partition.dispatcher import DeadLetter
 from chronosdb.node.partition.partition import Partition, max_batch_bytes
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources
-from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER, RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER
 from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
 from chronosdb.node.partition.views.state import PartitionState, durable_lsn
 from chronosdb.node.partition.views.timer_memory import TimerMemory

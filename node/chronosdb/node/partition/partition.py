@@ -17,7 +17,8 @@ from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.relay_gate import RelayGate
 from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.node.partition.stored.relay_records import Numbered, Serial
-from chronosdb.node.partition.trimming.trimmer import LogTrimmer, RetentionLimits
+from chronosdb.node.partition.trimming.limits import RetentionLimits
+from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState
@@ -55,6 +56,7 @@ from chronosdb.wire.effects import Effects
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Overloaded
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, LogName
+from chronosdb.wire.retention import CLEANUP
 from chronosdb.wire.single import SingleEvent
 
 
@@ -138,6 +140,7 @@ class Partition:
             log,
             state,
             self.committer,
+            events=self.events,
             counters=counters,
             limits=retention,
             window_ms=options.dedup_window_ms,
@@ -339,6 +342,8 @@ class Partition:
         end = self.committer.end_position
         if isinstance(start, str):
             return self.state.first_position if start == "earliest" else end
+        if (kept := self.state.kept.first_since(start)) is not None:
+            return kept[0]
         record = first_since(self._log, start)
         if record is None:
             return end
@@ -447,8 +452,11 @@ def retention_for(
 
     Dead letters stay until they are redriven or purged.
     """
+    cleanup = CLEANUP[settings.get("cleanup", 0)]
     return RetentionLimits(
-        settings.get("retention_ms", limits.ms),
-        settings.get("retention_bytes", limits.nbytes),
+        settings.get("retention_ms", limits.ms) if "delete" in cleanup else 0,
+        settings.get("retention_bytes", limits.nbytes) if "delete" in cleanup else 0,
         required_group=REDRIVE_GROUP if topic.endswith(SUFFIX) else None,
+        compacts="compact" in cleanup,
+        tombstone_ms=settings.get("tombstone_ms", limits.tombstone_ms),
     )

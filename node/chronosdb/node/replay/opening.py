@@ -5,8 +5,9 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.history import History
+from chronosdb.node.replay.compacted_scan import CompactedScan
 from chronosdb.node.replay.key_scan import KeyScan
-from chronosdb.node.replay.scans import UNBOUNDED, FireScan, PublishScan, Scan, Span
+from chronosdb.node.replay.scans import UNBOUNDED, FireScan, PublishScan, RangeScan, Scan, Span
 from chronosdb.node.replay.schedule_scan import ScheduleScan
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound
@@ -63,9 +64,16 @@ def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan
         if request.by == "scheduled":
             return ScheduleScan(history, start.until, span, after=(start.at, start.offset))
         scan = FireScan if request.by == "fired" else PublishScan
-        return scan(history, start.at, stop, span, follows=request.follow)
 
-    if request.key is None:
+        def dense(at: int) -> RangeScan:
+            return scan(history, at, stop, span, follows=request.follow)
+
+        by_position = request.by == "fired"
+        return CompactedScan(
+            history, start.at, stop, span, by_position=by_position, scan_from=dense
+        )
+
+    if request.key is None or history.state.kept:
         return of_log(place)
     return KeyScan(history, request, place, (stop, span), of_log)
 
@@ -100,6 +108,8 @@ def _committed(history: History, request: m.Replay) -> int:
 
 
 def _oldest(history: History, request: m.Replay) -> int:
+    if history.state.kept:
+        return 0
     oldest = history.oldest()
     return oldest.position if request.by == "fired" else oldest.offset
 
@@ -112,7 +122,7 @@ def _first(history: History, request: m.Replay) -> int:
     if request.start is not None and request.by == "offset":
         return max(0, request.start)
     oldest, committed = _oldest(history, request), _committed(history, request)
-    if request.start is None:
+    if request.start is None or (history.state.kept and request.start <= history.oldest().ts_ms):
         return oldest
     record = history.since(request.start)
     if record is None:

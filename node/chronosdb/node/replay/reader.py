@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import deque
+from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -12,6 +13,7 @@ from chronosdb.node.partition.reading.fetcher import READ_BYTES
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.erased import rows_among
 from chronosdb.node.partition.stored.page import COUNT_BYTES, Page, fitting
+from chronosdb.wal import OutOfRange
 
 _FRUGAL_BYTES: Final = 512 * 1024
 
@@ -32,6 +34,7 @@ class ReplayReader:
         self._erasures = history.state.erasures
         #: A replay has its own reader, so that it does not evict records that deliveries need.
         self._reader = events.reader()
+        self._state = history.state
         self._key = key
         self._offsets = np.empty(0, np.int64)
         #: The wanted offsets before this index have been read.
@@ -86,7 +89,15 @@ class ReplayReader:
             CorruptRecord: an event is corrupt.
         """
         nbytes = _FRUGAL_BYTES if frugal else READ_BYTES
-        pages = await self._events.pages(self._offsets[self._next :], nbytes, self._reader)
+        offsets, start_lsn = self._offsets[self._next :], self._state.index.log.start_lsn
+        try:
+            pages = await self._events.pages(offsets, nbytes, self._reader)
+        except OutOfRange:
+            if not self._state.kept:
+                raise
+            if self._state.index.log.start_lsn == start_lsn:
+                self._next += await self._events.in_thread(partial(self._count_removed, offsets))
+            return
         if frugal:
             self._reader = self._events.reader()
         for page in pages:
@@ -96,3 +107,8 @@ class ReplayReader:
                 self._ready.append(Selection(chosen, page))
             elif rows := page.with_key(self._key):
                 self._ready.append(Selection(chosen[rows], page.select(rows)))
+
+    def _count_removed(self, offsets: Int64s) -> int:
+        """Count the first `offsets` that compaction has removed, at least one. Does blocking I/O."""
+        stored = (i for i, at in enumerate(offsets.tolist()) if i and self._state.is_stored(at))
+        return next(stored, len(offsets))

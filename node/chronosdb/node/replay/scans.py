@@ -61,45 +61,46 @@ class Scan(Protocol):
         ...
 
 
-class _RangeScan(Scan):
+class RangeScan(Scan):
     """The base class of scans that read a range of events in log order and filter them by time."""
 
     def __init__(self, history: History, at: int, stop: int, span: Span, *, follows: bool) -> None:
         self._history = history
-        self._at = at
+        #: The next offset or position.
+        self.at = at
         self._stop = stop
         self._span = span
         self._follows = follows
 
 
-class PublishScan(_RangeScan):
+class PublishScan(RangeScan):
     """Lists, in offset order, the events that were published within a time range."""
 
     @override
     async def next(self) -> Rows | None:
         committed = min(self._stop, self._history.end_offset)
-        if self._at < committed and self._span == (MIN_TIME_MS, UNBOUNDED):
-            start, self._at = self._at, min(self._at + _ROWS, committed)
-            return Rows(np.arange(start, self._at, dtype=np.int64))
-        if self._at >= committed:
+        if self.at < committed and self._span == (MIN_TIME_MS, UNBOUNDED):
+            start, self.at = self.at, min(self.at + _ROWS, committed)
+            return Rows(np.arange(start, self.at, dtype=np.int64))
+        if self.at >= committed:
             return self._next(committed)
         return await self._history.events.in_thread(partial(self._next, committed))
 
     def _next(self, committed: int) -> Rows | None:
         """Find the next batch of committed offsets in the time range. May do blocking I/O."""
         reader = self._history.events.reader()
-        while self._at < committed:
-            first = reader.stored(self._at)
+        while self.at < committed:
+            first = reader.stored(self.at)
             if first.published_ms >= self._span.end_ms:
                 return None
             # Cover many small records in one step.
-            stop = min(max(first.stop, self._at + _ROWS), committed)
+            stop = min(max(first.stop, self.at + _ROWS), committed)
             if not self._are_all_wanted(reader, first, stop):
                 stop = min(first.stop, committed)
-            start, self._at = self._at, stop
+            start, self.at = self.at, stop
             if first.published_ms >= self._span.start_ms:
                 return Rows(np.arange(start, stop, dtype=np.int64))
-        return NO_ROWS if self._follows and self._at < self._stop else None
+        return NO_ROWS if self._follows and self.at < self._stop else None
 
     def _are_all_wanted(self, reader: EventReader, first: Stored, stop: int) -> bool:
         """Tell whether a range of events can be replayed without checking each publish time."""
@@ -109,45 +110,45 @@ class PublishScan(_RangeScan):
         return self._span.start_ms <= first.published_ms <= last.published_ms < self._span.end_ms
 
 
-class FireScan(_RangeScan):
+class FireScan(RangeScan):
     """Lists, in delivery order, the events that fired within a time range."""
 
     @override
     async def next(self) -> Rows | None:
         committed = min(self._stop, self._history.end_position)
-        if self._at >= committed:
+        if self.at >= committed:
             return self._next(committed)
         return await self._history.events.in_thread(partial(self._next, committed))
 
     def _next(self, committed: int) -> Rows | None:
         """Find the next batch of events that fired in the time range. May do blocking I/O."""
-        while self._at < committed:
-            record = self._history.log.at_position(self._at)
+        while self.at < committed:
+            record = self._history.log.at_position(self.at)
             if record.ts_ms >= self._span.end_ms:
                 return None
             if record.ts_ms >= self._span.start_ms:
                 return self._rows(record, committed)
-            self._at = min(record.position + record.positions, committed)
-        return NO_ROWS if self._follows and self._at < self._stop else None
+            self.at = min(record.position + record.positions, committed)
+        return NO_ROWS if self._follows and self.at < self._stop else None
 
     def _rows(self, first: Record, committed: int) -> Rows:
         """Collect one bounded batch of fired events, reading the log from record `first` on."""
-        start, dues, times = self._at, [], []
+        start, dues, times = self.at, [], []
         try:
             for record in self._history.log.scan(first.lsn, self._history.end_lsn):
                 if record.ts_ms >= self._span.end_ms or record.lsn - first.lsn > _SCAN_BYTES:
                     break
                 if record.kind == Kind.FIRE:
-                    skip = slice(self._at - record.position, committed - record.position)
+                    skip = slice(self.at - record.position, committed - record.position)
                     due_ms, offsets = records.read_due(record)
                     dues.append(Due(due_ms[skip], offsets[skip]))
                     times.append(np.full(dues[-1].size, record.ts_ms, np.int64))
-                    self._at += dues[-1].size
-                    if self._at - start >= _ROWS or self._at == committed:
+                    self.at += dues[-1].size
+                    if self.at - start >= _ROWS or self.at == committed:
                         break
         except CorruptRecord:
             # The corrupt record may be irrelevant. If it is needed, the next step raises.
             if not dues:
                 raise
         due_ms, offsets = joined(dues)
-        return Rows(offsets, due_ms, np.arange(start, self._at), np.concatenate(times))
+        return Rows(offsets, due_ms, np.arange(start, self.at), np.concatenate(times))

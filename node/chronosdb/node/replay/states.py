@@ -18,7 +18,7 @@ def state_column(history: History, offsets: Int64s, *, in_publish_order: bool) -
     """Encode `Replayed.states` for the events at `offsets`."""
     timers = history.state.timers
     states = np.full(len(offsets), _CODES["fired"], np.uint8)
-    if in_publish_order:
+    if in_publish_order and not history.state.kept:
         # Retention may have deleted an event, and its cancellation, since the replay read it.
         states[offsets < history.log.start_offset] = _CODES["unknown"]
     for members, state in ((timers.pending, "pending"), (timers.cancelled, "cancelled")):

@@ -421,7 +421,7 @@ class Follower:
         state.timers.forget_cancelled(gone.cancels, lsn)
         start = log.segments()[0].start
         self._opened.epochs.begin_at(start.lsn)
-        state.first_position = max(state.first_position, start.position)
+        state.trimmed_position = max(state.trimmed_position, start.position)
 
     def _sweep_views(self) -> None:
         """Drop obsolete timers and expire old deduplication entries before a checkpoint."""

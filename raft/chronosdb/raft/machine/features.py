@@ -42,6 +42,12 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     commands.UpdateTopic: FeatureLevel.V1,
 }
 
+#: Topic settings added after `BASE`.
+SETTING_LEVELS: Final[Mapping[str, FeatureLevel]] = {
+    "cleanup": FeatureLevel.V2,
+    "tombstone_ms": FeatureLevel.V2,
+}
+
 
 def required_level(command: commands.Command) -> FeatureLevel:
     """Return the lowest cluster feature level at which `command` may enter the Raft log."""
@@ -49,4 +55,7 @@ def required_level(command: commands.Command) -> FeatureLevel:
         return FeatureLevel.V1
     if isinstance(command, commands.PutGroup) and command.mode == "fair":
         return FeatureLevel.V2
-    return COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)
+    level = COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)
+    if isinstance(command, commands.CreateTopic | commands.UpdateTopic):
+        return max([level, *(SETTING_LEVELS.get(name, level) for name in command.settings)])
+    return level

@@ -52,6 +52,9 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
         "max_pending": Bounds(0),
         "retention_ms": Bounds(0),
         "retention_bytes": Bounds(0),
+        # What removes fired events: 0 retention, 1 compaction, 2 both.
+        "cleanup": Bounds(0, 2),
+        "tombstone_ms": Bounds(0),
     }
 )
 

@@ -46,7 +46,7 @@ async def test_invalid_topics_get_kafkas_errors_and_a_dry_run_creates_nothing(cl
         ({"replication_factor": 3}, "invalid_replication_factor"),
         ({"replication_factor": 0}, "invalid_replication_factor"),
         ({"assignments": [{"broker_ids": [1]}]}, "invalid_replica_assignment"),
-        ({"configs": {"cleanup.policy": "compact"}}, "invalid_config"),
+        ({"configs": {"cleanup.policy": "squash"}}, "invalid_config"),
         ({"configs": {"retention.ms": "soon"}}, "invalid_config"),
         ({"configs": {"retention.ms": "-2"}}, "invalid_config"),
         ({"configs": {"chronos.acks": "-" + "9" * 19}}, "invalid_config"),

@@ -122,7 +122,7 @@ class RecordEncoder:
         self._pieces: list[bytes] = []
         self._timestamps: list[int] = []
         #: The number of positions that the batch covers.
-        self.positions = len(events.due_ms)
+        self.positions = len(events.due_ms) if events.span is None else events.span
 
     @property
     def count(self) -> int:

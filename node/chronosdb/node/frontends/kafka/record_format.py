@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from typing import Any, Final, NamedTuple, TypeAlias
 
 from chronosdb.node.frontends.kafka.primitives import read_uvarint, uvarint
+from chronosdb.wire import kafka_headers
 from chronosdb.wire.errors import ProtocolError
 
 #: The record headers that ChronosDB interprets.
@@ -22,8 +23,8 @@ EVENT_ID: Final = "chronos-event-id"
 INTERPRETED: Final = frozenset({SCHEDULE_TS, DELAY_MS, EVENT_ID})
 
 #: Entries of an event's meta that preserve the parts of a record for which an event has no field.
-TIMESTAMP: Final = "kafka.timestamp"
-NULL_VALUE: Final = "kafka.null_value"
+TIMESTAMP: Final = kafka_headers.TIMESTAMP
+NULL_VALUE: Final = kafka_headers.NULL_VALUE
 EMPTY_KEY: Final = "kafka.empty_key"
 #: The encoded headers, if a map cannot hold them because a name is repeated or reserved.
 RAW_HEADERS: Final = "kafka.headers"

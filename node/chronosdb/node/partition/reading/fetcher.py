@@ -54,6 +54,11 @@ class Fetcher:
         """The number of index files; a read of scattered offsets may have to open all of them."""
         return len(self._state.index.files)
 
+    @property
+    def compacted_end(self) -> int:
+        """The position below which compaction has left gaps."""
+        return self._state.kept.end
+
     def close(self) -> None:
         """Stop caching log records, because this node no longer leads the partition."""
         self._closed = True
@@ -61,7 +66,8 @@ class Fetcher:
     def reader(self, *, skip_lost: bool = False) -> EventReader:
         """Return a new blocking reader of the log's records."""
         state = self._state
-        return EventReader(state.index.log, state.carried, self.cached, skip_lost=skip_lost)
+        log, carried = state.index.log, state.carried
+        return EventReader(log, carried, self.cached, skip_lost=skip_lost, kept=state.kept)
 
     async def in_thread(self, read: Callable[[], T]) -> T:
         """Run a blocking read in one of the threads that reads may use."""

@@ -96,6 +96,8 @@ class GroupReader:
 
     def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
         """Return the events to read one by one, in order; none if the backlog comes first."""
+        if grants[0].start < self._fetcher.compacted_end:
+            return sorted(grant for grant in grants if grant.start >= grants[0].start)
         return [grant for grant in grants if grant.attempt > 1] if grants[0].attempt > 1 else []
 
     def _cached(self, grants: Sequence[Grant]) -> Loaded | None:

@@ -16,8 +16,11 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator
 from typing import Final, NamedTuple
 
+import numpy as np
+
 from chronosdb.node.partition.stored.carry import EVENTS_MAX, Carry
 from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue, Log
 
 #: A run's last offset, and the lsn of its record.
@@ -95,6 +98,25 @@ class CarryIndex:
             [start] = _VALUE.unpack(value)
             if lsn >= start_lsn and start <= offset:
                 yield lsn
+
+    def following(self, start: int, stop: int, count: int) -> Int64s:
+        """Return the first `count` carried offsets in `[start, stop)`."""
+        start_lsn, found = self._log.start_lsn, PendingSet()
+        for spans in (*self._fresh, *self._writing):
+            if spans.lsn >= start_lsn and spans.lasts[-1] >= start:
+                for first, last in zip(spans.starts, spans.lasts, strict=True):
+                    found.add_range(first, last + 1)
+        rows, limit = 0, stop + EVENTS_MAX
+        for key, value in self._store.scan(_KEY.pack(start, 0), _KEY.pack(limit, 0)):
+            last, lsn = _KEY.unpack(key)
+            if last >= limit:
+                break
+            if lsn >= start_lsn:
+                found.add_range(_VALUE.unpack(value)[0], last + 1)
+                # Runs may overlap, so their number is only a bound of the offsets'.
+                if (rows := rows + 1) % count == 0 and len(found.between(start, last + 1)) >= count:
+                    limit = min(limit, last + EVENTS_MAX)
+        return np.array([at for at in found.following(start, count) if at < stop], np.int64)
 
     def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
         """Return the unsaved index entries as key-value pairs, for a checkpoint to store.

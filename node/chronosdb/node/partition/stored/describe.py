@@ -8,6 +8,7 @@ from msgspec.structs import asdict
 
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.keep import read_keep
 from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.sched import Cursor
 from chronosdb.wal import Record
@@ -73,6 +74,11 @@ def _describe_control(record: Record) -> dict[str, Any] | None:
 
 def _describe_outcome(record: Record) -> dict[str, Any] | None:
     match record.kind:
+        case Kind.KEEP:
+            body = read_keep(record)
+            rows = zip(body.rows.positions.tolist(), body.rows.offsets.tolist(), strict=True)
+            events = [{"position": position, "offset": offset} for position, offset in rows]
+            return {"kind": "keep", "start": body.start, "stop": body.stop, "events": events}
         case Kind.ERASE:
             erasure = records.read_erasure(record)
             offsets = memoryview(erasure.offsets).cast("q").tolist()

@@ -19,6 +19,8 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due, joined
+from chronosdb.node.partition.stored.keep import Rows
+from chronosdb.node.partition.stored.kept_index import KeptIndex
 from chronosdb.node.partition.stored.page import Page, streaks
 from chronosdb.node.partition.stored.records import Kind, Run
 from chronosdb.wal import CorruptRecord, Log, OutOfRange, Record
@@ -101,6 +103,9 @@ _SMALL_BYTES: Final = 4096
 #: Stands in for an event that fired but is not stored, as when an incomplete replica was forced to
 #: lead. It has expired, so deliveries skip it.
 _LOST: Final = EventBatch(encode_batch([Row(b"?", 0, b"", b"", b"", expires_ms=1)]))
+#: Stands in for the offsets of this many events that compaction has removed. No log reaches it.
+_NO_OFFSET: Final = 2**62
+_REMOVED_MAX: Final = 1024
 
 
 class RecordCache:
@@ -223,6 +228,7 @@ class EventReader:
         cached: CachedRecords | None = None,
         *,
         skip_lost: bool = False,
+        kept: KeptIndex | None = None,
     ) -> None:
         """Create a reader of the events in a partition's log.
 
@@ -233,6 +239,9 @@ class EventReader:
         self._carried = carried
         self._cached = cached or CachedRecords(RecordCache(0), b"")
         self._skip_lost = skip_lost
+        self._kept = kept
+        #: The last KEEP record's rows, and the positions that they are known to cover.
+        self._keep: tuple[Rows, range] | None = None
         self._stored: Stored | None = None
         self._fired: Fired | None = None
         self._carry: Carry | None = None
@@ -278,10 +287,30 @@ class EventReader:
     def _fire(self, position: int) -> Fired:
         last = self._fired
         if last is None or not last.start <= position < last.stop:
-            found = self._cached.fire(position) or self._read(Kind.FIRE, position)
+            found = (
+                self._cached.fire(position)
+                or self._read_kept(position)
+                or self._read(Kind.FIRE, position)
+            )
             assert isinstance(found, Fired)
             self._fired = last = found
         return last
+
+    def _read_kept(self, position: int) -> Fired | None:
+        """Return the events from a compacted position on, or lost ones in place of removed ones."""
+        if self._keep is None or position not in self._keep[1]:
+            if not self._kept or (found := self._kept.read(position)) is None:
+                return None
+            self._keep = found[0], range(position, found[1])
+        rows, covered = self._keep
+        rows = rows.between(position, covered.stop)
+        gap = (rows.positions.item(0) if len(rows.positions) else covered.stop) - position
+        if gap:
+            size = min(gap, _REMOVED_MAX)
+            due_ms = rows.due_ms.item(0) if len(rows.positions) else self._log.last_ts_ms
+            return Fired(Due(np.full(size, due_ms), np.full(size, _NO_OFFSET)), position)
+        shifts = rows.positions - np.arange(len(rows.positions))
+        return Fired(rows.part(0, int(shifts.searchsorted(position, side="right"))).due, position)
 
     def _read_stored(self, offset: int) -> Stored:
         self.misses += 1

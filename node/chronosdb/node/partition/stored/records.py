@@ -23,6 +23,7 @@ RELAYED  17   the last effects that another partition has confirmed
 WITHDRAW 18   i64 (start, stop) position pairs: no group receives them, present or future
 FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker]
 ERASE    22   msgpack [i64 offsets, LSNs of failures, key digest], see `Erasure`
+KEEP     23   the positions that a compaction kept, see keep.py
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -77,6 +78,7 @@ class Kind(IntEnum):
     WITHDRAW = 18
     FAILURE = 19
     ERASE = 22
+    KEEP = 23
     SEAL = SEAL_KIND
 
 

@@ -64,12 +64,18 @@ class Prefix:
         self._moved: dict[int, int] = {}
         #: `_moved` is pruned when it exceeds this size.
         self._prune_at = _MOVES
+        #: Fired events that are copied all the same.
+        self._survivors = PendingSet()
         #: Size of the largest record with events.
         self._largest = 0
         #: The CARRY records in the prefix.
         self.carries: list[DeletedCarry] = []
         #: Offsets whose CANCEL record is in the prefix.
         self.cancels = PendingSet()
+
+    def keep(self, offsets: Int64s) -> None:
+        """Have `loads` include these events, although they have fired."""
+        self._survivors.add_many(offsets)
 
     def loads(self) -> Iterator[Load | None]:
         """Yield batches of the events to copy out of the expired segments. Call only once.
@@ -81,6 +87,7 @@ class Prefix:
             Overloaded: the total exceeds its byte limit. Raised before the first batch.
         """
         yield from self._scan_changes()
+        self._done.discard_all(self._survivors)
         may_exceed = self._stop_lsn - self._log.start_lsn > self._budget.total
         if may_exceed or self._largest > self._budget.event:
             yield from self._measure()

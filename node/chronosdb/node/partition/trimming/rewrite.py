@@ -14,6 +14,7 @@ from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.carry import Bools, Load
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.erased import rows_among
+from chronosdb.node.partition.stored.keep import Keep
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
@@ -100,7 +101,7 @@ class GroupsProposal:
                 f"the snapshot of the consumer groups ({draft.nbytes} bytes) does not fit into a"
                 " record: a group has too many gaps between its acked positions"
             )
-        state.first_position = max(state.first_position, self._cut.position)
+        state.trimmed_position = max(state.trimmed_position, self._cut.position)
         return draft
 
     def committed(self) -> None:
@@ -119,6 +120,16 @@ def rewrite_received(
         return relay_records.received(serials, staging.now_ms, staging.epoch)
 
     return WriteProposal(draft, outcome, _OVERHEAD * len(serials), sheddable=True, exclusive=True)
+
+
+def keep(body: Keep, outcome: Outcome) -> WriteProposal:
+    """Build a write request that restates the positions of some events that compaction keeps."""
+
+    def draft(staging: Staging) -> Draft:
+        return body.draft(staging.now_ms, staging.epoch)
+
+    nbytes = _OVERHEAD + len(body.columns)
+    return WriteProposal(draft, outcome, nbytes, sheddable=True, exclusive=True)
 
 
 def seal(outcome: Outcome) -> WriteProposal:

@@ -2,7 +2,8 @@
 
 The steps are ordered so that a crash at any point loses nothing:
 
-1. Copy the events that are still needed to the end of the log (CARRY records).
+1. Copy the events that are still needed to the end of the log (CARRY records). In a compacted topic
+   these include the last of each key, whose positions follow (KEEP records; see `compaction.py`).
 2. Append a snapshot of the consumer groups (GROUPS) and of the relayed effects (RECEIVED).
 3. Checkpoint the partition's state, so that the next start need not rebuild it.
 4. Delete the segments.
@@ -17,19 +18,22 @@ import logging
 from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from typing import Final
 
 import trio
 
+from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored.carry import BYTES_MAX, Load
-from chronosdb.node.partition.trimming import sealing
+from chronosdb.node.partition.stored.keep import ENDED, Keep
+from chronosdb.node.partition.trimming import compaction, sealing
+from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix
 from chronosdb.node.partition.trimming.rewrite import (
     CarryProposal,
     GroupsProposal,
+    keep,
     rewrite_received,
     seal,
     settled,
@@ -42,7 +46,7 @@ from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import PendingSet
-from chronosdb.wal import CorruptRecord, Log, OutOfFiles, SegmentInfo
+from chronosdb.wal import CorruptRecord, Log, OutOfFiles, Point, SegmentInfo
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -56,21 +60,6 @@ _WINDOW_SLACK_MS: Final = 2000
 #: The most that one source takes in a RECEIVED record.
 _SERIAL_BYTES: Final = 64
 _END: Final = object()
-
-
-@dataclass(frozen=True, slots=True)
-class RetentionLimits:
-    """Limits on how much of a partition's log is kept; 0 means no limit."""
-
-    #: The age at which a segment may be deleted, once it has also left the dedup window.
-    ms: int = 0
-    #: The log size above which the oldest segments may be deleted.
-    nbytes: int = 0
-    #: Nothing is deleted until this group exists, because it must see every event.
-    required_group: str | None = None
-
-    def __bool__(self) -> bool:
-        return bool(self.ms or self.nbytes)
 
 
 #: Nothing is ever deleted.
@@ -103,7 +92,7 @@ def may_delete(
         )
         is_over_size = limits.nbytes and total > limits.nbytes
         is_needed = segment.end.lsn > window_lsn or segment.end.position > position
-        if is_needed or not (is_old or is_over_size):
+        if is_needed or not (is_old or is_over_size or limits.compacts):
             return segments[:count]
         total -= segment.nbytes
     return segments[:-1]
@@ -119,6 +108,7 @@ class LogTrimmer:
         state: PartitionState,
         committer: Committer,
         *,
+        events: Fetcher,
         counters: Counters,
         limits: RetentionLimits,
         window_ms: int,
@@ -129,6 +119,7 @@ class LogTrimmer:
         self._log = log
         self._state = state
         self._committer = committer
+        self._events = events
         self._counters = counters
         self.limits = limits
         self._window_ms = window_ms
@@ -176,6 +167,10 @@ class LogTrimmer:
                     if upgraded and not self._stopping and await self._must_seal(now_ms):
                         await self._write(seal)
                 deletable = self._deletable(now_ms) if self.limits and not self._stopping else ()
+                if self.limits.compacts:
+                    if compaction.is_due(self._state.kept, deletable, self.limits, now_ms):
+                        await self._trim(deletable, now_ms)
+                    return
                 while deletable:
                     batch = _leading(deletable, min(_PASS_BYTES, self._spare_bytes()))
                     await self._trim(batch, now_ms)
@@ -213,7 +208,7 @@ class LogTrimmer:
         log, limits = self._log, self.limits
         is_shorter = 0 < limits.ms < self._window_ms
         is_over_size = 0 < limits.nbytes < log.end_lsn - log.start_lsn
-        if self._stopping or not (is_shorter or is_over_size):
+        if self._stopping or limits.compacts or not (is_shorter or is_over_size):
             return 0
         try:
             cut_lsn = self._state.window_at(now_ms, limits.ms).lsn if is_shorter else 0
@@ -226,6 +221,8 @@ class LogTrimmer:
 
     async def _must_seal(self, now_ms: int) -> bool:
         last, limits = self._log.segments()[-1], self.limits
+        if limits.compacts:
+            return compaction.must_seal(self._state.kept, self._log, limits, now_ms)
         self._committer.observe_time()
         span_ms = sealing.span_ms(limits.ms)
         is_old = limits.ms and (
@@ -297,7 +294,7 @@ class LogTrimmer:
         largest = self._record_bytes + self._record_bytes // 4
         budget = CarryBudget(min(BYTES_MAX, self._record_bytes // 2), largest, self._spare_bytes())
         prefix = Prefix(self._log, cut.lsn, cancelled, budget)
-        carried = await self._carry(prefix)
+        carried = await self._carry_and_keep(prefix, cut, now_ms)
         await self._rewrite_received()
         self._check_settings()
         await self._write(partial(GroupsProposal, cut, self._window_ms, self._record_bytes))
@@ -322,6 +319,26 @@ class LogTrimmer:
             carried,
         )
 
+    async def _carry_and_keep(self, prefix: Prefix, cut: Point, now_ms: int) -> int:
+        """Copy the events that are still needed, and restate the positions of a compaction's."""
+        state, survivors = self._state, None
+        if self.limits.compacts:
+            find = partial(compaction.Survivors.find, state, self._events, cut, self.limits)
+            survivors = await find(now_ms, check=self._check_running)
+            prefix.keep(survivors.offsets)
+        count, nbytes = await self._carry(prefix)
+        self._check_settings()
+        if survivors is not None:
+            for body in survivors.records(nbytes, self._record_bytes):
+                await self._write(partial(keep, body))
+        elif state.kept:
+            await self._write(partial(keep, Keep(0, 0, ENDED, 0, None, b"")))
+        return count
+
+    def _check_running(self) -> None:
+        if self._stopping:
+            raise Overloaded("the node is shutting down")
+
     async def _rewrite_received(self) -> None:
         serials = iter(list(self._state.outbox.received.items()))
         while some := dict(islice(serials, self._record_bytes // _SERIAL_BYTES)):
@@ -331,14 +348,13 @@ class LogTrimmer:
         if self._outdated:
             raise Conflict("the topic's settings have changed during this retention pass")
 
-    async def _carry(self, prefix: Prefix) -> int:
-        """Copy still-needed events from old segments to the log's end; return their number."""
+    async def _carry(self, prefix: Prefix) -> tuple[int, int]:
+        """Copy still-needed events from old segments to the log's end; return their count and size."""
         carried, nbytes = PendingSet(), 0
         had_space = self._committer.has_space()
         steps = prefix.loads()
         while (step := await self._threads.run(next, steps, _END)) is not _END:
-            if self._stopping:
-                raise Overloaded("the node is shutting down")
+            self._check_running()
             if isinstance(step, Load):
                 if had_space and not self._committer.has_space():
                     raise Overloaded(
@@ -351,7 +367,7 @@ class LogTrimmer:
         count = len(carried)
         if count:
             self._carried.append((self._log.end_lsn, nbytes / count, carried))
-        return count
+        return count, nbytes
 
     def _spare_bytes(self) -> int:
         """Return the disk space available for copying events out of expired segments, in bytes.

@@ -23,6 +23,7 @@ from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
+from chronosdb.node.partition.stored.kept_index import KeptIndex
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
 from chronosdb.node.partition.stored.records import GroupSnapshot, Kind
 from chronosdb.node.partition.views import checkpoint_chain, erasures
@@ -50,6 +51,7 @@ _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
 _CARRIED: Final = b"carried:"
 _OUTCOMES: Final = b"outcome:"
+_KEPT_KEY: Final = b"kept"
 _KEYS: Final = b"key:"
 _EVENT_KINDS: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
@@ -152,6 +154,7 @@ class PartitionState:
         self.outbox = Outbox()
         self.outcomes = Outcomes(store.namespaced(_OUTCOMES))
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
+        self.kept = KeptIndex(log)
         self.index = EventIndex(log)
         self.erasures = erasures.Erasures(store.namespaced(erasures.PREFIX))
         self.keys = KeyIndex(store.namespaced(_KEYS), log)
@@ -180,9 +183,13 @@ class PartitionState:
         self.is_rebuilt = False
         #: No ids expire until `slide_window` sets this.
         self._window_ms: int | None = None
-        #: The earliest position at which a group can start; lower ones may be deleted at any time.
-        #: Invariant: never decreases, and no group has an unsettled position below it.
-        self.first_position = log.segments()[0].start.position
+        #: The FIRE records of lower positions are deleted, or may be at any time. It never decreases.
+        self.trimmed_position = log.segments()[0].start.position
+
+    @property
+    def first_position(self) -> int:
+        """The earliest position at which a group can start."""
+        return self.kept.first if self.kept else self.trimmed_position
 
     def apply(
         self,
@@ -213,6 +220,10 @@ class PartitionState:
             self._apply_events(record, value or decode(record), ids)
         elif record.kind in _GROUP_KINDS:
             self._apply_to_groups(record)
+        elif record.kind == _CARRY:
+            self._apply_carry(Carry(record))
+        elif record.kind == Kind.KEEP:
+            self.kept.apply(record)
         elif record.kind == Kind.ATOMIC:
             for part in records.parts(record):
                 self._apply_body(part, value, ids)
@@ -232,7 +243,7 @@ class PartitionState:
                     for start, stop in body.pairs:
                         group.settle(start, stop)
                 if body.reason:
-                    first = self.first_position
+                    first = self.trimmed_position
                     self.outcomes.mark(body.group, body.pairs, body.reason, record.lsn, first)
             case Kind.RETRY:
                 retries = records.read_retries(record)
@@ -262,8 +273,6 @@ class PartitionState:
             case Kind.ERASE:
                 self.erasures.apply(record)
                 self.index.on_change()
-            case Kind.CARRY:
-                self._apply_carry(Carry(record))
             case Kind.RECEIPT:
                 receipt = records.read_receipt(record)
                 self.receipts.add(receipt.token, receipt.result)
@@ -272,7 +281,7 @@ class PartitionState:
             case Kind.WITHDRAW:
                 self.outcomes.withdraw(record)
             case Kind.FAILURE:
-                self.outcomes.fail(record, self.first_position)
+                self.outcomes.fail(record, self.trimmed_position)
             case Kind.EPOCH | Kind.SEAL:
                 pass
             case _:
@@ -438,6 +447,7 @@ class PartitionState:
             _prefixed(_OUTCOMES, self.outcomes.begin_checkpoint(first)),
             _prefixed(_KEYS, self.keys.begin_checkpoint(self.applied_lsn)),
             _prefixed(erasures.PREFIX, self.erasures.begin_checkpoint()),
+            self.kept.begin_checkpoint(_KEPT_KEY),
             self._saved_groups(),
             self.outbox.begin_checkpoint(_OUTBOX_KEY),
             [(_AGE_KEY, self.age.to_bytes())],
@@ -515,6 +525,7 @@ class PartitionState:
             self.outcomes.begin_at(self._log.next_position, meta.applied_lsn, self.groups)
         else:
             self.outcomes.load(meta.outcomes_from)
+        self.kept = KeptIndex(self._log, self._store.get(_KEPT_KEY))
         self.erasures.load()
         self.keys.load(self.applied_lsn)
         self.dedup.load()  # Last, because `_reset` does not undo it.
@@ -531,6 +542,7 @@ class PartitionState:
         self.carried.clear()
         self.outcomes.clear()
         self.keys.clear()
+        self.kept = KeptIndex(self._log)
         self.erasures.clear()
         self.groups.clear()
         self.outbox = Outbox()

@@ -27,6 +27,8 @@ const SETTINGS = {
   dedup_window_ms: "How long ids are remembered",
   retention_ms: "Age at which finished events are deleted",
   retention_bytes: "Size of a partition's log at which they are deleted",
+  cleanup: "What removes old events: delete, compact or compact,delete",
+  tombstone_ms: "How long compaction keeps a tombstone",
   max_delay_ms: "How far ahead an event may be due",
   max_pending: "Pending events per partition",
   replication: "Replicas per partition",

@@ -1,0 +1,121 @@
+"""Finds the events that the last compaction kept, by position. Worker threads read it too."""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from operator import attrgetter
+from typing import Final, NamedTuple
+
+import msgspec
+
+from chronosdb.node.partition.stored.keep import ENDED, Rows, read_keep
+from chronosdb.sched import PendingSet
+from chronosdb.wal import Log, Record
+
+
+class _Part(NamedTuple):
+    """A KEEP record: the end of its positions, its LSN, and when its last event fired."""
+
+    stop: int
+    lsn: int
+    fired_ms: int
+
+
+class Compaction(msgspec.Struct, frozen=True, array_like=True):
+    """A summary of one compaction's KEEP records; see `Keep` for the other fields."""
+
+    parts: tuple[_Part, ...] = ()
+    #: The first position that it kept, and when that fired.
+    first: tuple[int, int] | None = None
+    nbytes: int = 0
+    tombstone_ms: int | None = None
+    #: The end and time of its last record.
+    end_lsn: int = 0
+    ts_ms: int = 0
+
+
+_Saved = tuple[Compaction, bytes, Compaction, bytes]
+_decode: Final = msgspec.msgpack.Decoder(_Saved).decode
+
+
+class KeptIndex:
+    """The positions below `end` that exist. It is false unless the partition was compacted."""
+
+    def __init__(self, log: Log, saved: bytes | None = None) -> None:
+        """Continue from `saved`. Raises CorruptStateError or MsgspecError."""
+        self._log = log
+        #: The last complete compaction, and the one whose records are arriving.
+        self.last, self._next = Compaction(), Compaction()
+        self.positions, self._next_positions = PendingSet(), PendingSet()
+        if saved is not None:
+            self.last, positions, self._next, next_positions = _decode(saved)
+            self.positions = PendingSet.from_bytes(positions)
+            self._next_positions = PendingSet.from_bytes(next_positions)
+        self.end = _end_of(self.last)
+        self._is_changed = False
+
+    def __bool__(self) -> bool:
+        return bool(self.last.parts)
+
+    @property
+    def first(self) -> int:
+        """The first position that exists, or `end` if no lower one does."""
+        return self.end if self.last.first is None else self.last.first[0]
+
+    def apply(self, record: Record) -> None:
+        """Apply a KEEP record."""
+        keep, self._is_changed = read_keep(record), True
+        if keep.start == 0:
+            self._next, self._next_positions = Compaction(), PendingSet()
+        elif keep.start != _end_of(self._next):
+            return  # Retention has deleted this compaction's first records.
+        rows, before = keep.rows, self._next
+        self._next_positions.add_many(rows.positions)
+        first, fired_ms = before.first, 0
+        if len(rows.positions):
+            first = first or (rows.positions.item(0), rows.fired_ms.item(0))
+            fired_ms = rows.fired_ms.item(-1)
+        parts = (*before.parts, _Part(keep.stop, record.lsn, fired_ms))
+        details = keep.nbytes, keep.tombstone_ms, record.next_lsn, record.ts_ms
+        self._next = Compaction(parts, first, *details)
+        if keep.stop >= keep.end:
+            self.last = Compaction() if keep.end == ENDED else self._next
+            self.positions, self.end = self._next_positions, _end_of(self.last)
+            self._next, self._next_positions = Compaction(), PendingSet()
+
+    def read(self, position: int) -> tuple[Rows, int] | None:
+        """Read the record that covers a position; return its rows and `stop`. Does blocking I/O."""
+        parts = self.last.parts
+        i = bisect_right(parts, position, key=attrgetter("stop"))
+        if i == len(parts):
+            return None
+        return read_keep(self._log.read(parts[i].lsn)).rows, parts[i].stop
+
+    def first_since(self, time_ms: int) -> tuple[int, int] | None:
+        """Return the position and time of the first kept event that fired at `time_ms` or later."""
+        parts = self.last.parts if self.positions else ()
+        i = bisect_left(parts, time_ms, key=attrgetter("fired_ms"))
+        if i == len(parts):
+            return None
+        rows = read_keep(self._log.read(parts[i].lsn)).rows
+        row = int(rows.fired_ms.searchsorted(time_ms))
+        return rows.positions.item(row), rows.fired_ms.item(row)
+
+    def gaps(self, position: int, count: int) -> tuple[list[tuple[int, int]], int]:
+        """List the missing positions from `position` up to `count` kept ones later, and that end."""
+        kept = self.positions.following(position, count)
+        stop = kept[-1] + 1 if len(kept) == count else self.end
+        edges = zip([position, *(at + 1 for at in kept)], [*kept, stop], strict=True)
+        return [(start, end) for start, end in edges if start < end], stop
+
+    def begin_checkpoint(self, key: bytes) -> list[tuple[bytes, bytes]]:
+        """Return the row to write, if it has changed."""
+        if not self._is_changed:
+            return []
+        self._is_changed = False
+        saved = self.last, self.positions.to_bytes(), self._next, self._next_positions.to_bytes()
+        return [(key, msgspec.msgpack.encode(saved))]
+
+
+def _end_of(compaction: Compaction) -> int:
+    return compaction.parts[-1].stop if compaction.parts else 0

@@ -1,0 +1,212 @@
+"""Compaction: retention that keeps the last fired event of each key.
+
+It deletes old segments as retention does, and adds the survivors to the events that are carried. Their
+positions are restated in KEEP records. A pass always deletes the previous pass's copies, so the log
+holds no stale ones.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+import numpy as np
+from numpy.typing import NDArray
+
+from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.keep import ROW_BYTES, ROWS_MAX, Keep, Rows
+from chronosdb.node.partition.stored.kept_index import KeptIndex
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.trimming.limits import RetentionLimits
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.wal import Log, Point, SegmentInfo
+from chronosdb.wire import EventBatch
+from chronosdb.wire.batch import TARGETED
+from chronosdb.wire.kafka_headers import NULL_VALUE, TIMESTAMP
+
+_HOUR_MS: Final = 3_600_000
+#: A pass is due when the old segments exceed what the last one wrote by half, and by this much.
+_DIRTY_BYTES_MIN: Final = 4 * 1024 * 1024
+#: Any new event is compacted after this long.
+_LAG_MS: Final = 24 * _HOUR_MS
+#: The open segment is sealed at this fraction of the log, and at least at this size.
+_SEGMENTS: Final = 16
+_SEGMENT_BYTES_MIN: Final = 1024 * 1024
+#: The events whose keys are compared at a time, and the log that is searched for them.
+_STEP_EVENTS: Final = 32_768
+_STEP_BYTES: Final = 1024 * 1024
+#: What a survivor takes besides its id and body: its rows in a CARRY and a KEEP record.
+_OVERHEAD: Final = 49 + ROW_BYTES
+
+_ROW: Final = np.dtype(
+    [
+        *((name, "<i8") for name in Rows._fields),
+        *(("high", "<u8"), ("low", "<u8"), ("nbytes", "<u4"), ("is_tombstone", "?")),
+    ]
+)
+_Table: TypeAlias = NDArray[Any]
+
+
+def is_due(
+    kept: KeptIndex, old: Sequence[SegmentInfo], limits: RetentionLimits, now_ms: int
+) -> bool:
+    """Tell whether a pass over the `old` segments, which nothing needs any more, is worth its cost."""
+    if not old or old[-1].end.lsn < kept.last.end_lsn:
+        return False
+    nbytes = old[-1].end.lsn - old[0].start.lsn
+    is_large = nbytes >= kept.last.nbytes * 3 // 2 + _DIRTY_BYTES_MIN
+    return is_large or _is_overdue(kept, old[-1].end, limits, now_ms)
+
+
+def must_seal(kept: KeptIndex, log: Log, limits: RetentionLimits, now_ms: int) -> bool:
+    """Tell whether the open segment must end, so that a pass can take it."""
+    last = log.segments()[-1]
+    if last.nbytes >= max(_SEGMENT_BYTES_MIN, (log.end_lsn - log.start_lsn) // _SEGMENTS):
+        return True
+    is_sealed = last.start.lsn >= kept.last.end_lsn and _is_overdue(
+        kept, last.start, limits, now_ms
+    )
+    return not is_sealed and _is_overdue(kept, last.end, limits, now_ms)
+
+
+def _is_overdue(kept: KeptIndex, end: Point, limits: RetentionLimits, now_ms: int) -> bool:
+    """Tell whether the log up to `end` has held something for too long."""
+    last = kept.last
+    if end.position > kept.end and last.ts_ms <= now_ms - _LAG_MS:
+        return True
+    ages = [(last.tombstone_ms, limits.tombstone_ms)]
+    if limits.ms and last.first is not None:
+        ages.append((last.first[1], limits.ms))
+    return any(
+        since_ms is not None and max(since_ms + ms, last.ts_ms + min(ms, _HOUR_MS)) <= now_ms
+        for since_ms, ms in ages
+    )
+
+
+class Survivors:
+    """The events below position `end` that a compaction keeps."""
+
+    def __init__(self, table: _Table, end: int) -> None:
+        self._table = table
+        self._end = end
+        self.offsets = table["offsets"].copy()
+
+    @classmethod
+    async def find(
+        cls,
+        state: PartitionState,
+        events: Fetcher,
+        cut: Point,
+        limits: RetentionLimits,
+        now_ms: int,
+        *,
+        check: Callable[[], None],
+    ) -> Survivors:
+        """Read the keys of all events that fired before `cut`. `check` may raise between steps."""
+        steps, reader = _fired(state.index.log, state.kept, cut), events.reader(skip_lost=True)
+        tables, merged = [np.empty(0, _ROW)], 0
+        while (rows := await events.in_thread(partial(next, steps, None))) is not None:
+            check()
+            at, span = 0, rows.positions[[0, -1]].tolist() if len(rows.positions) else [0, 0]
+            for start, stop in state.outcomes.withdrawn.overlaps(span[0], span[1] + 1):
+                is_left = (rows.positions < start) | (rows.positions >= stop)
+                rows = Rows(*(column[is_left] for column in rows))
+            while at < len(rows.offsets):
+                pages = await events.pages(rows.offsets[at:], READ_BYTES, reader)
+                stop = at + sum(page.batch.count for page in pages)
+                tables.append(await events.in_thread(partial(_table, rows.part(at, stop), pages)))
+                at = stop
+            if sum(map(len, tables)) > 2 * merged + 4 * _STEP_EVENTS:
+                tables = [await events.in_thread(partial(_latest, tables))]
+                merged = len(tables[0])
+        table = await events.in_thread(lambda: _within(_latest(tables), limits, now_ms))
+        return cls(table, max(cut.position, state.kept.end))
+
+    def records(self, carried_bytes: int, record_bytes: int) -> Iterator[Keep]:
+        """Yield the bodies of the KEEP records, given the size of the pass's CARRY records."""
+        table, start = self._table, 0
+        tombstones = table["fired_ms"][table["is_tombstone"]][:1].tolist()
+        details = self._end, carried_bytes + ROW_BYTES * len(table), min(tombstones, default=None)
+        size = max(1, min(ROWS_MAX, record_bytes // 2 // ROW_BYTES))
+        for at in range(0, max(1, len(table)), size):
+            some = table[at : at + size]
+            stop = table["positions"].item(at + size) if at + size < len(table) else self._end
+            yield Keep(
+                start, stop, *details, b"".join([some[name].tobytes() for name in Rows._fields])
+            )
+            start = stop
+
+
+def _fired(log: Log, kept: KeptIndex, cut: Point) -> Iterator[Rows]:
+    """Yield the events that the last pass kept, and those that fired since, up to `cut`."""
+    position = 0
+    while (found := kept.read(position)) is not None:
+        rows, position = found
+        yield rows
+    parts: list[Rows] = []
+    pause_lsn, count = log.start_lsn + _STEP_BYTES, 0
+    for record in log.scan(log.start_lsn, cut.lsn):
+        if record.positions and record.position >= position:
+            due = records.read_due(record)
+            places = np.arange(record.position, record.end.position)
+            parts.append(Rows(places, due.offsets, due.due_ms, np.full(due.size, record.ts_ms)))
+            count += due.size
+        if count >= _STEP_EVENTS or record.next_lsn >= min(pause_lsn, cut.lsn):
+            yield Rows(*np.concatenate([np.empty((4, 0), np.int64), *parts], axis=1))
+            parts, pause_lsn, count = [], record.next_lsn + _STEP_BYTES, 0
+
+
+def _table(rows: Rows, pages: Sequence[Page]) -> _Table:
+    """Return the last event of each key in `pages`, and all that have no key."""
+    last: dict[bytes | int, tuple[int, EventBatch, int]] = {}
+    at = 0
+    for page in pages:
+        batch = page.batch
+        keys: Sequence[bytes | int] = batch.keys()
+        wanted: Sequence[int] = range(batch.count)
+        if batch.has_targeted or not page.published_ms.all():
+            # Erased events, copies of dead letters for one group, and events that were lost.
+            wanted = [i for i in wanted if not batch.flags[i] & TARGETED and page.published_ms[i]]
+        for key, i in {keys[i] or at + i: i for i in wanted}.items():
+            last[key] = at + i, batch, i
+        at += batch.count
+    table, chosen = np.empty(len(last), _ROW), np.array([n for n, _, _ in last.values()], np.int64)
+    for name, column in zip(Rows._fields, rows, strict=True):
+        table[name] = column[chosen]
+    names = (b"k" + key if isinstance(key, bytes) else b"%d" % rows.positions[key] for key in last)
+    digests = b"".join([hashlib.blake2b(name, digest_size=16).digest() for name in names])
+    table["high"], table["low"] = np.frombuffer(digests, "<u8").reshape(-1, 2).T
+    table["nbytes"] = [_OVERHEAD + b.id_len[i] + len(b.body(i)) for _, b, i in last.values()]
+    table["is_tombstone"] = [_is_tombstone(batch, i) for _, batch, i in last.values()]
+    return table
+
+
+def _is_tombstone(batch: EventBatch, i: int) -> bool:
+    """Tell whether an event has a key and no payload. From Kafka, only a null value is none."""
+    if batch.payload_len[i] or not batch.key_len[i]:
+        return False
+    meta = batch.meta(i)
+    return TIMESTAMP.encode() not in meta or NULL_VALUE.encode() in meta
+
+
+def _latest(tables: Sequence[_Table]) -> _Table:
+    """Merge tables into one that has the last row of each key."""
+    table = np.concatenate(tables)
+    table = table[np.lexsort((table["positions"], table["low"], table["high"]))]
+    is_last = np.ones(len(table), np.bool_)
+    is_last[:-1] = (np.diff(table["high"]) != 0) | (np.diff(table["low"]) != 0)
+    return table[is_last]
+
+
+def _within(table: _Table, limits: RetentionLimits, now_ms: int) -> _Table:
+    """Drop expired tombstones and what retention deletes; return the rest in position order."""
+    table = table[~table["is_tombstone"] | (table["fired_ms"] > now_ms - limits.tombstone_ms)]
+    if limits.ms:
+        table = table[table["fired_ms"] > now_ms - limits.ms]
+    table = table[table["positions"].argsort()]
+    if limits.nbytes:
+        table = table[table["nbytes"][::-1].cumsum()[::-1] <= limits.nbytes]
+    return table
