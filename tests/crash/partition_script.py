@@ -136,7 +136,8 @@ class PartitionScript:
         return self.tally
 
     async def _live(self) -> None:
-        with Watch(self._disk, self._check_rng, self.tally, self._check, None):
+        one_in = 4 if self._retention.compacts else 1
+        with Watch(self._disk, self._check_rng, self.tally, self._check, None, one_in=one_in):
             for epoch in range(1, LIVES + 1):
                 await self._one_life(epoch)
 

@@ -173,17 +173,19 @@ async def test_a_group_that_is_behind_gets_every_event(autojump_clock):
 
 
 async def test_a_slow_replay_goes_on_through_a_compaction(autojump_clock):
-    async with broker(autojump_clock, **NODE) as node, node.library() as db:
+    async with broker(autojump_clock) as node, node.library() as db:
         await db.create_topic("t", **COMPACT)
-        for n in range(1500):
-            await db.publish_many("t", [Event(payload=bytes(4000), key=f"k{n % 10}")])
+        await db.publish_many(
+            "t", [Event(payload=bytes(40_000), key=f"k{n % 10}") for n in range(400)]
+        )
         seen = []
         async for event in db.replay("t", by="fired"):
             seen.append(event.position)
             if len(seen) == 1:
                 await trio.sleep(PASS_S)
         assert seen == sorted(set(seen))
-        assert seen[-10:] == list(range(1490, 1500))
+        assert seen[-10:] == list(range(390, 400))
+        assert len(seen) < 400
 
 
 async def test_the_log_stays_within_three_times_its_live_size(autojump_clock):
@@ -218,6 +220,7 @@ async def test_kafka_reads_the_kept_records_and_tells_null_from_empty(autojump_c
         found, offset = [], 0
         while offset <= expected[-1][0]:
             records = records_in((await raw.fetch(offset)).records)
+            assert records
             found += [(one.offset, one.key, one.value) for one in records]
             offset = found[-1][0] + 1
         assert found == [(position, key, payload) for position, _, key, payload in expected]

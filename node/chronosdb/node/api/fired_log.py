@@ -99,10 +99,9 @@ class FiredLog:
     async def _read_compacted(
         self, position: int, nbytes: int, visible: GroupFilter
     ) -> FiredEvents:
-        events = self._partition.events
-        if (
-            found := await events.in_thread(partial(self._partition.state.kept.read, position))
-        ) is None:
+        events, kept = self._partition.events, self._partition.state.kept
+        first = min(kept.positions.following(position, 1), default=position)
+        if (found := await events.in_thread(partial(kept.read, first))) is None:
             raise OutOfRange(f"position {position} has just been deleted")
         stop = min(found[1], position + _SPAN_MAX)
         rows, pages = found[0].between(position, stop), []
