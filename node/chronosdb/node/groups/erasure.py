@@ -169,7 +169,9 @@ class Eraser:
             lsns.append(None)
             with suppress(ChronosError):
                 replica = self._broker.following(name, index) or self._broker.partition(name, index)
-                lsns[-1] = replica.state.erasures.removed_lsn
+                state, erasures = replica.state, replica.state.erasures
+                # Retention may have deleted the ERASE records before this replica saw them.
+                lsns[-1] = state.applied_lsn if erasures.since_ms is None else erasures.removed_lsn
         return f.Removal(lsns)
 
 
@@ -218,6 +220,6 @@ async def _erase_copies(leader: Partition, request: f.EraseCopies) -> m.Done:
 
 async def _locate(leader: Partition, _request: f.LocateErasures) -> f.ErasuresLocated:
     sources = {PartitionId.of_log_id(source) for source in leader.state.outbox.received}
-    return f.ErasuresLocated(
-        leader.state.erasures.end_lsn, sorted((one.topic_id, one.partition) for one in sources)
-    )
+    # A replica that is behind may hold events that retention has deleted here.
+    lsn = max(leader.state.erasures.end_lsn, leader.state.index.log.start_lsn)
+    return f.ErasuresLocated(lsn, sorted((one.topic_id, one.partition) for one in sources))

@@ -421,7 +421,7 @@ class EraseCopies(m.Call[m.Done], frozen=True, array_like=True, tag=456):
 
 
 class ErasuresLocated(Message, frozen=True, array_like=True, tag=458):
-    """The end of a partition's last ERASE record, and the topic id and number of each source."""
+    """The LSN that replicas must have cleared, and the topic id and number of each source."""
 
     end_lsn: Count
     sources: list[tuple[Count, PartitionId]]
@@ -443,7 +443,7 @@ class ReportRemoval(Message, frozen=True, array_like=True, tag=459):
 
 
 class Removal(Message, frozen=True, array_like=True, tag=460):
-    """For each replica, the end of its last finished ERASE record; None if it is not open."""
+    """For each replica, the LSN up to which its erasures are finished; None if it is not open."""
 
     lsns: list[Count | None]
 
