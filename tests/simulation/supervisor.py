@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Sequence
 from typing import Final, final
 
@@ -209,4 +210,6 @@ class Supervisor:
         """
         if self._world.is_cluster:
             return self.was_full and isinstance(error.__cause__, OSError)
-        return not self._serves and self.was_full and isinstance(error.__cause__, DiskFull)
+        cause = error.__cause__
+        is_full = isinstance(cause, DiskFull) or getattr(cause, "errno", None) == errno.ENOSPC
+        return not self._serves and self.was_full and is_full
