@@ -74,7 +74,8 @@ async def test_no_reader_gets_an_erased_event(autojump_clock):
         assert [e.message_id async for e in db.pending("t")] == ["kept-far"]
         for by in ("offset", "scheduled"):
             assert await replayed(db, by=by) == KEPT
-        assert await replayed(db, by="fired", key="gone") == {}
+        with trio.fail_after(5):
+            assert await replayed(db, key="gone") == {}
         for mode in ("shared", "keyed"):
             assert await consumed(db, mode, mode=mode) == ["kept-now"]
             assert (await db.group("t", mode)).lag == 0

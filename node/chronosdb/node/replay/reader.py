@@ -88,6 +88,8 @@ class ReplayReader:
             OutOfRange: an event is not stored any more.
             CorruptRecord: an event is corrupt.
         """
+        if self.is_done:  # The last events were erased.
+            return
         nbytes = _FRUGAL_BYTES if frugal else READ_BYTES
         offsets, start_lsn = self._offsets[self._next :], self._state.index.log.start_lsn
         try:
