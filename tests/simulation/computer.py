@@ -119,7 +119,15 @@ class Computer(Machine):
         await super().end_process()
 
     def _new_workers(self) -> SteppedThreads:
-        return SteppedThreads(self._disk_delay_s, self._is_instant)
+        workers = SteppedThreads(self._disk_delay_s, self._is_instant)
+        workers.stall_s = self._stall_s
+        return workers
+
+    def _stall_s(self) -> float:
+        """Stall all of the event loop's reads on a hung disk, and some on a slow one."""
+        if self.sync_s == inf:
+            return self._disk_delay_s("pread")
+        return 0.02 if self.sync_s and self._around.disk_rng.random() < _SLOW_READS else 0.0
 
     def _is_instant(self) -> bool:
         return not (self._around.disk_s or self.sync_s)

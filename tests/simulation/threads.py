@@ -10,11 +10,13 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Callable
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar, TypeVarTuple, final
 
 import trio
 
+from chronosdb.node.runtime.loop_reads import ReadStalled
 from chronosdb.testing.memory_disk import PowerCut
 from tests.simulation.leaping_clock import sleep
 
@@ -39,6 +41,8 @@ class SteppedThreads:
     ) -> None:
         self._delay_s = delay_s
         self._is_instant = is_instant if delay_s else lambda: True
+        #: Returns how long the event loop's next read stalls.
+        self.stall_s: Callable[[], float] = float
         self._killed = False
         #: The running worker, or None while the event loop runs.
         self._current: _Worker | None = None
@@ -73,6 +77,12 @@ class SteppedThreads:
         return function(*args)
 
     run_urgent = run_inline
+
+    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Make a read at once, unless `stall_s` says that it has to wait."""
+        if stall_s := self.stall_s():
+            raise ReadStalled(partial(sleep, stall_s))
+        return function(*args)
 
     def on_disk_call(self, call: str) -> None:
         """Pause the running worker, if any. The disk calls this before each operation."""

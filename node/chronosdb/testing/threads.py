@@ -10,6 +10,7 @@ import trio
 from typing_extensions import override
 
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.loop_reads import ReadStalled
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -54,9 +55,18 @@ class InlineThreads(Threads):
             return await self.run(function, *args)
         return function(*args)
 
+    @override
+    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        if (held := self._held.get("read_briefly")) is not None:
+            raise ReadStalled(held.wait)
+        return function(*args)
+
     @contextmanager
     def held(self, name: str) -> Iterator[None]:
-        """Pause worker-thread jobs whose function is named `name` until the context exits."""
+        """Pause worker-thread jobs whose function is named `name` until the context exits.
+
+        The name "read_briefly" stalls the event loop's reads instead.
+        """
         self._held[name] = released = trio.Event()
         try:
             yield

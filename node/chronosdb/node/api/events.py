@@ -43,7 +43,7 @@ def serve(router: Router) -> None:
     """Register the handlers that publish and look up events."""
     router.serve(ForwardPublish, _publish)
     router.serve(m.Replace, _publish)
-    router.serve(m.Get, _get)
+    router.serve(m.Get, get)
 
 
 async def _publish(partition: Partition, request: ForwardPublish | m.Replace) -> m.Published:
@@ -54,8 +54,9 @@ async def _publish(partition: Partition, request: ForwardPublish | m.Replace) ->
     return encode_placement(placement)
 
 
-async def _get(partition: Partition, request: m.Get) -> m.GetReply:
-    found = partition.find(request.message_id)
+async def get(partition: Partition, request: m.Get) -> m.GetReply:
+    """Look up an event by its id, and read it."""
+    found = await partition.read(partition.find, request.message_id)
     if found is None:
         return NO_EVENT
     return encode_event(found, await partition.events.one(found.offset))

@@ -132,7 +132,8 @@ class Locator:
         for index in request.partitions:
             leader = self._broker.partition(request.topic, index, request.partition_count)
             rows = by_home[index] if request.at_home else range(batch.count)
-            known = leader.state.dedup.find([ids[i] for i in rows]) or [None] * len(rows)
+            wanted = [ids[i] for i in rows]
+            known = await leader.read(leader.state.dedup.find, wanted) or [None] * len(rows)
             offsets = {i: at for i, at in zip(rows, known, strict=True) if at is not None}
             # An id is unique in a partition, so a key that leads there needs no comparison.
             trusted = [i for i in by_home[index] if i in offsets and keys[i] is not None]

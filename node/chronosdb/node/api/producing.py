@@ -58,10 +58,14 @@ async def cancel_elsewhere(
     Kafka clients send a record without a key to any partition, and hash keys in different ways.
     """
     topic, batch = partition.id.topic, effects.batch
+
+    async def is_here(i: int) -> bool:
+        return await partition.read(partition.find, batch.message_id(i)) is not None
+
     rows = [
         i
         for i, verb in enumerate(effects.verbs)
-        if verb and (batch.key(i) is None or partition.find(batch.message_id(i)) is None)
+        if verb and (batch.key(i) is None or not await is_here(i))
     ]
     work = ((i, p) for i in rows for p in range(partitions) if p != partition.id.partition)
 

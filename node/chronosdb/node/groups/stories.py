@@ -107,7 +107,8 @@ class Stories:
             )
             if len(positions) > _RETRIED_LETTERS_MAX or not letter.retry_id:
                 return _Trail(positions, letter.state)
-            if (firing := await _firing(leader, leader.find(letter.retry_id))) is None:
+            retried = await leader.read(leader.find, letter.retry_id)
+            if (firing := await _firing(leader, retried)) is None:
                 return _Trail(positions, letter.state)
             positions.append(position := firing.position)
         return _Trail(positions, None)
@@ -168,7 +169,7 @@ class Stories:
 
     async def _position(self, leader: Partition, group: str, message_id: bytes) -> int | None:
         """Return the position at which a group now has the event with this id, if that has fired."""
-        found = leader.find(message_id)
+        found = await leader.read(leader.find, message_id)
         if found is None or (firing := await _firing(leader, found)) is None:
             return None
         stored, row, _ = await leader.events.one(found.offset)
@@ -183,7 +184,7 @@ async def _firing(leader: Partition, found: Found | None) -> Firing | None:
 
 
 async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
-    found = leader.find(request.letter_id)
+    found = await leader.read(leader.find, request.letter_id)
     if found is None or (firing := await _firing(leader, found)) is None:
         return LetterFound(None)
     stored, row, _ = await leader.events.one(found.offset)

@@ -37,7 +37,10 @@ class Withdrawer:
     async def _one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
         message_id = request.message_id
         outcome: Outcome = await await_callback_in_time(partial(leader.change, message_id, None))
-        if outcome == "already_fired" and (found := leader.find(message_id)) is not None:
+        if (
+            outcome == "already_fired"
+            and (found := await leader.read(leader.find, message_id)) is not None
+        ):
             firing = await leader.events.firing(found.offset, leader.committer.end_position)
             if firing is not None:
                 position = firing.position

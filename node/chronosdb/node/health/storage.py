@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -17,6 +18,7 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.partition.partition import retention_for
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
 from chronosdb.wire.problems import ProblemKind
@@ -48,7 +50,7 @@ class StorageCheck:
         if not watch.is_stalled():
             return []
         message = (
-            f"a write to the disk has not returned for {watch.waiting_s():.0f} s; check the volume"
+            f"a call to the disk has not returned for {watch.waiting_s():.0f} s; check the volume"
             " and the kernel's log"
         )
         return [ProblemKind.DISK_STALLED.problem(message)]
@@ -90,17 +92,20 @@ class StorageCheck:
         pinned, pacer = Counter[tuple[str, str | None]](), Pacer()
         now_ms = self.env.clock.now_ms()
         for partition in self.partition_manager.open_partitions():
-            for group, nbytes in partition.trimmer.pinned_bytes(now_ms).items():
-                pinned[partition.id.topic, group] += nbytes
-            if nbytes := partition.trimmer.window_bytes(now_ms):
-                pinned[partition.id.topic, None] += nbytes
+            with suppress(ReadStalled):  # Status must not wait for the disk that it reports on.
+                for group, nbytes in briefly(partition.trimmer.pinned_bytes, now_ms).items():
+                    pinned[partition.id.topic, group] += nbytes
+                if nbytes := briefly(partition.trimmer.window_bytes, now_ms):
+                    pinned[partition.id.topic, None] += nbytes
             await pacer.step()
         return [_pinned(topic, group, nbytes) for (topic, group), nbytes in pinned.most_common()]
 
 
 def waiting_metric(watch: DiskWatch) -> Metric:
     """Build the gauge that shows a hung write, which no histogram of finished writes can."""
-    about = "The age of the oldest write or fsync that has not returned; 0 if there is none."
+    about = (
+        "The age of the oldest write, fsync or lookup that has not returned; 0 if there is none."
+    )
     return Metric("disk_write_waiting_seconds", about, [], [((), watch.waiting_s())])
 
 

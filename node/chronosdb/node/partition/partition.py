@@ -6,6 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
+from typing import TypeVar, TypeVarTuple
 
 import trio
 
@@ -49,6 +50,7 @@ from chronosdb.node.partition.writing.transactions import (
     Transaction,
 )
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
 from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
 from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
@@ -68,6 +70,10 @@ class Found:
     offset: int
     #: The time to which it was rescheduled, if it was.
     moved_ms: int | None
+
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 
 class Partition:
@@ -352,6 +358,20 @@ class Partition:
     def history(self) -> History:
         """Return read access to the committed log, for replays."""
         return History(self._log, self.events, self.committer, self.state)
+
+    async def read(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Call a function that reads the views, such as `find`, again if a read has stalled.
+
+        Raises:
+            Overloaded: the partition stopped meanwhile.
+        """
+        while True:
+            try:
+                return briefly(function, *args)
+            except ReadStalled as stalled:
+                await stalled.wait()
+            if self._stopping:
+                raise Overloaded(f"topic {self.id.topic!r} stopped here during a read; try again")
 
     def find(self, message_id: bytes) -> Found | None:
         """Look up the event with this id, inside the dedup window. An erased one is not found."""

@@ -19,6 +19,7 @@ from chronosdb.node.replay.scans import Rows, Scan
 from chronosdb.node.replay.states import due_column, state_column
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.budget import Budget, Share
+from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
 from chronosdb.wire import messages as m
@@ -183,7 +184,7 @@ class _Stream(ABC):
                     await reader.read(frugal=self._output.is_tight)
                     self._share.resize(_ROW_BYTES * len(rows.offsets) + reader.nbytes)
             else:
-                frame = self._encode(history, rows, page)
+                frame = await patiently(self._encode, history, rows, page)
                 self.credit -= len(frame.batch)
                 self._send(frame)
                 await trio.lowlevel.checkpoint()
@@ -267,7 +268,7 @@ class _FollowerStream(_Stream):
             raise self._unavailable("retains other records than the leader")
         reader = ReplayReader(history, request.key)
         try:
-            place = first_place(history, request, self._reads.identity.topic_id)
+            place = await patiently(first_place, history, request, self._reads.identity.topic_id)
             scan = scan_from(history, request, place)
             while (rows := await self._next_rows(scan, reader)) is not None:
                 await self._send_rows(history, reader, rows)

@@ -5,12 +5,15 @@ A histogram of finished fsyncs shows nothing while a disk hangs, so each call is
 
 from __future__ import annotations
 
+import operator
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import count
 from math import inf
-from typing import Final, TypeVar, TypeVarTuple, final
+from typing import Any, Final, TypeVar, TypeVarTuple, final
 
+from chronosdb.node.runtime.loop_reads import SECTION
 from chronosdb.wal import Disk
 from chronosdb.wal.disk import File
 
@@ -28,7 +31,8 @@ _SAMPLES: Final = 3
 class DiskWatch:
     """The writes under way on a node's disk, and its last few fsyncs. Safe in any thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, read_briefly: Callable[..., Any] = operator.call) -> None:
+        self._read_briefly = read_briefly
         #: The monotonic clock. The node sets it once its event loop runs.
         self.now_s: Callable[[], float] = float
         self._numbers = count()
@@ -44,6 +48,13 @@ class DiskWatch:
             return call(*args)
         finally:
             del self._began_s[number]
+
+    def read(self, call: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Make a read. Inside `briefly`, it is timed like a write, and may raise ReadStalled."""
+        if not SECTION.is_brief:
+            return call(*args)
+        result: T = self._read_briefly(self.write, call, *args)
+        return result
 
     def sync(self, call: Callable[[*Ts], None], *args: *Ts) -> None:
         """Make a call that waits for the device, and so shows its speed."""
@@ -78,22 +89,25 @@ class DiskWatch:
 
 @final
 class WatchedDisk:
-    """A `Disk` whose changes pass through a `DiskWatch`."""
+    """A `Disk` whose reads and changes pass through a `DiskWatch`."""
 
     def __init__(self, disk: Disk, watch: DiskWatch) -> None:
         self._disk = disk
         self._watch = watch
         self.exists, self.size, self.listdir = disk.exists, disk.size, disk.listdir
-        self.read_file, self.read_uncached = disk.read_file, disk.read_uncached
+        self.read_uncached = disk.read_uncached
         self.file_identity, self.lock = disk.file_identity, disk.lock
 
     def free_bytes(self, path: str) -> int:
         return self._disk.free_bytes(path)
 
     def open(self, path: str, create: bool, *, writable: bool = True) -> File:
-        if not writable:
-            return self._disk.open(path, create, writable=False)
-        return _WatchedFile(self._watch.write(self._disk.open, path, create), self._watch)
+        call = self._watch.write if create else self._watch.read
+        file = call(partial(self._disk.open, path, create, writable=writable))
+        return _WatchedFile(file, self._watch)
+
+    def read_file(self, path: str) -> bytes:
+        return self._watch.read(self._disk.read_file, path)
 
     def mkdir(self, path: str) -> None:
         self._watch.write(self._disk.mkdir, path)
@@ -120,7 +134,10 @@ class _WatchedFile:
         self._file = file
         self._watch = watch
         self.is_scarce = file.is_scarce
-        self.pread, self.size, self.close = file.pread, file.size, file.close
+        self.size, self.close = file.size, file.close
+
+    def pread(self, n: int, pos: int) -> bytes:
+        return self._watch.read(self._file.pread, n, pos)
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
         self._watch.write(self._file.pwrite, buffers, pos)

@@ -24,6 +24,7 @@ from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
 from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
 from chronosdb.node.runtime.threads import WorkerThreads
+from chronosdb.node.runtime.watched_views import WatchedViews
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wal import Disk, KeyValue
 
@@ -48,6 +49,10 @@ class Threads(Protocol):
 
     async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run brief, urgent disk work. Other tasks run meanwhile only if it is not brief."""
+        ...
+
+    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Make a read for the event loop. Raise ReadStalled rather than wait long for it."""
         ...
 
 
@@ -173,5 +178,10 @@ class Environment:
 
     def watched(self) -> Environment:
         """Return this environment with a new `disk_watch`, which sees every write to the disk."""
-        watch = DiskWatch()
-        return replace(self, disk=WatchedDisk(self.disk, watch), disk_watch=watch)
+        watch = DiskWatch(self.threads.read_briefly)
+
+        def open_views(path: str, write_buffer_bytes: int) -> KeyValue:
+            return WatchedViews(self.open_views(path, write_buffer_bytes), watch)
+
+        disk = WatchedDisk(self.disk, watch)
+        return replace(self, disk=disk, open_views=open_views, disk_watch=watch)

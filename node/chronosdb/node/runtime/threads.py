@@ -16,6 +16,8 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 
 import trio
 
+from chronosdb.node.runtime.loop_reads import ReadStalled
+
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -23,6 +25,8 @@ Ts = TypeVarTuple("Ts")
 _THREADS: Final = 40
 #: How long the event loop stands still for work that is expected to be brief.
 _INLINE_MS: Final = 5
+#: The same for a read whose caller has to start over if it takes longer.
+_READ_MS: Final = 20
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
 _SWITCH_INTERVAL_S: Final = 0.0005
@@ -40,6 +44,9 @@ class WorkerThreads:
         self._slots = trio.Semaphore(_THREADS)
         #: Idle threads, most recently used last. Invariant: every other thread is running a call.
         self._idle: list[_Worker] = []
+        #: The thread of the last read that outlasted `read_briefly`, until it is seen to end.
+        self._stalled: _Worker | None = None
+        self._watching_stalled = trio.Lock()
 
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
@@ -63,6 +70,32 @@ class WorkerThreads:
         The thread then has the interpreter to itself, and its end costs no pass of the event loop.
         """
         return await self._run(function, args, _INLINE_MS)
+
+    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Run `function(*args)` in a thread, and block for it briefly.
+
+        Raises:
+            ReadStalled: it, or an earlier read, has not returned. Its result is discarded.
+        """
+        is_watched = self._watching_stalled.locked()
+        if self._stalled is not None and (is_watched or not self._stalled.has_ended(0)):
+            raise ReadStalled(self._wait_for_stalled)
+        worker = self._stalled or (self._idle.pop() if self._idle else _Worker())
+        call, self._stalled = _Call(function, args), worker
+        if not worker.start(call, _READ_MS):
+            raise ReadStalled(self._wait_for_stalled)
+        self._stalled = None
+        self._idle.append(worker)
+        result: T = call.outcome()
+        return result
+
+    async def _wait_for_stalled(self) -> None:
+        async with self._watching_stalled:
+            if self._stalled is not None:
+                await trio.lowlevel.wait_readable(self._stalled.ended_fd)
+                self._stalled.has_ended(0)
+                self._idle.append(self._stalled)
+                self._stalled = None
 
     async def _run(self, function: Callable[..., T], args: tuple[Any, ...], block_ms: int) -> T:
         worker = self._idle.pop() if self._idle else _Worker()
@@ -109,12 +142,12 @@ class _Worker:
     def __init__(self) -> None:
         self._calls = queue.SimpleQueue[_Call | None]()
         #: Readable when a call has finished. Closed by the thread, which may outlive this object.
-        self._ended_fd = os.eventfd(0)
+        self.ended_fd = os.eventfd(0)
         self._ended = select.poll()
-        self._ended.register(self._ended_fd, select.POLLIN)
+        self._ended.register(self.ended_fd, select.POLLIN)
         # The thread must not reference this object, or neither would ever end.
         threading.Thread(
-            target=_serve, args=(self._calls, self._ended_fd), name="chronosdb worker", daemon=True
+            target=_serve, args=(self._calls, self.ended_fd), name="chronosdb worker", daemon=True
         ).start()
 
     def __del__(self) -> None:
@@ -123,16 +156,20 @@ class _Worker:
     def start(self, call: _Call, block_ms: int) -> bool:
         """Start a call in this idle worker, and return whether it has ended within `block_ms`."""
         self._calls.put(call)
-        return bool(block_ms and self._ended.poll(block_ms) and os.eventfd_read(self._ended_fd))
+        return block_ms > 0 and self.has_ended(block_ms)
+
+    def has_ended(self, block_ms: int) -> bool:
+        """Return whether the call ends within `block_ms`. After True, the worker is idle."""
+        return bool(self._ended.poll(block_ms) and os.eventfd_read(self.ended_fd))
 
     async def wait(self) -> None:
         """Wait for the end of the call."""
         try:
-            await trio.lowlevel.wait_readable(self._ended_fd)
+            await trio.lowlevel.wait_readable(self.ended_fd)
         except trio.Cancelled:  # Disk I/O cannot be cancelled; trio re-raises at the next await.
             with trio.CancelScope(shield=True):
-                await trio.lowlevel.wait_readable(self._ended_fd)
-        os.eventfd_read(self._ended_fd)
+                await trio.lowlevel.wait_readable(self.ended_fd)
+        os.eventfd_read(self.ended_fd)
 
 
 def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int) -> None:

@@ -109,7 +109,7 @@ class _Search:
     async def why_unfinished(self, message_id: bytes) -> str:
         """Return what an event waits for, or "" if it is finished, cancelled or gone."""
         partition = self._partition
-        found = partition.find(message_id)
+        found = await partition.read(partition.find, message_id)
         if found is None or found.state is EventState.CANCELLED:
             return ""
         if found.state is EventState.PENDING:

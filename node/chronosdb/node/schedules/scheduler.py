@@ -29,6 +29,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import KeyedLock
+from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.schedules.agenda import STEP, Agenda
 from chronosdb.node.schedules.leadership import SchedulerLeadership
@@ -184,7 +185,7 @@ class Scheduler:
                 for i in map(job.plan.message_id, job.occurrences)
                 if job.plan.partition_of(i, topic.partitions) == partition.id.partition
             ]
-            offsets = partition.state.dedup.find(here) or [None] * len(here)
+            offsets = await patiently(partition.state.dedup.find, here) or [None] * len(here)
             for message_id, offset in zip(here, offsets, strict=True):
                 if offset is not None:
                     self._sender.remember(message_id)

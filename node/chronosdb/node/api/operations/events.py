@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from functools import partial
 from typing import cast
 
@@ -13,6 +14,7 @@ from chronosdb.node.api.resources import on_topic
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
+from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
@@ -137,17 +139,18 @@ class EventOperations(BaseSession):
         If that needs a disk read, return an async function that the caller must run to finish.
         """
         leader = await self._partition(topic, partition, partitions)
-        found = leader.find(message_id)
-        if found is None:
-            done(events.NO_EVENT)
-            return None
-        if (cached := leader.events.cached.event(found.offset)) is not None:
-            done(events.encode_event(found, cached))
-            return None
+        with suppress(ReadStalled):
+            found = briefly(leader.find, message_id)
+            if found is None:
+                done(events.NO_EVENT)
+                return None
+            if (cached := leader.events.cached.event(found.offset)) is not None:
+                done(events.encode_event(found, cached))
+                return None
 
         async def read() -> None:
             try:
-                done(events.encode_event(found, await leader.events.one(found.offset)))
+                done(await events.get(leader, m.Get(NO_REQUEST, topic, partition, message_id)))
             except (ChronosError, WalError) as error:
                 done(client_error(error))
 

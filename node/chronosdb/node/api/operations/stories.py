@@ -85,7 +85,7 @@ def serve(backend: Backend) -> None:
     """Register the handler that looks up stories on a partition's leader."""
 
     async def tell(leader: Partition, request: m.GetStory) -> m.StoryReply:
-        found = leader.find(request.message_id)
+        found = await leader.read(leader.find, request.message_id)
         if found is None:
             return m.StoryReply(NO_REQUEST, events.NO_EVENT)
         event = events.encode_event(found, await leader.events.one(found.offset))

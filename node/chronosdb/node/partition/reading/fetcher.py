@@ -20,6 +20,7 @@ from chronosdb.node.partition.stored.reader import CachedRecords, EventReader, S
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.loop_reads import patiently
 
 T = TypeVar("T")
 
@@ -129,7 +130,7 @@ class Fetcher:
     async def firing(self, offset: int, end: int) -> Firing | None:
         """Find where an event fired, below position `end`. Return None if that record is deleted."""
         stored, row, _ = await self.one(offset)
-        moved_ms = self._state.timers.due_of(offset)
+        moved_ms = await patiently(self._state.timers.due_of, offset)
         steps = search(
             self._state.index.log,
             offset,

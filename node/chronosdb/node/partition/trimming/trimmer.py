@@ -45,6 +45,7 @@ from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.sched import PendingSet
 from chronosdb.wal import CorruptRecord, Log, OutOfFiles, Point, SegmentInfo
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
@@ -166,7 +167,8 @@ class LogTrimmer:
                 with suppress(Overloaded, CorruptRecord):  # Older segments can go regardless.
                     if upgraded and not self._stopping and await self._must_seal(now_ms):
                         await self._write(seal)
-                deletable = self._deletable(now_ms) if self.limits and not self._stopping else ()
+                is_limited = self.limits and not self._stopping
+                deletable = await patiently(self._deletable, now_ms) if is_limited else ()
                 if self.limits.compacts:
                     if compaction.is_due(self._state.kept, deletable, self.limits, now_ms):
                         await self._trim(deletable, now_ms)
@@ -234,10 +236,8 @@ class LogTrimmer:
         start_lsn, stop_lsn = max(last.start.lsn, self._restated_lsn), self._state.applied_lsn
         if start_lsn >= stop_lsn or not (is_large or is_old or is_big):
             return False
-        if (
-            not is_large
-            and self._expired(now_ms, last.end.position)
-            and not self._deletable(now_ms)
+        if not is_large and await patiently(
+            lambda: bool(self._expired(now_ms, last.end.position)) and not self._deletable(now_ms)
         ):
             return False  # Small segments would pile up behind the one that a group pins.
         if await self._threads.run(sealing.has_news, self._log, start_lsn, stop_lsn):
@@ -286,9 +286,10 @@ class LogTrimmer:
 
     async def _trim(self, deletable: Sequence[SegmentInfo], now_ms: int) -> None:
         cut = deletable[-1].end
+        if self._upgraded:
+            await patiently(lambda: self._state.dedup.endings.slide(self._window_lsn(now_ms)))
         cancelled = self._state.timers.cancelled.between(0, cut.offset)
         if self._upgraded:
-            self._state.dedup.endings.slide(self._window_lsn(now_ms))
             cancelled.discard_all(self._state.dedup.endings.below(cut.offset))
         # A maximum-size batch grows slightly in a CARRY record.
         largest = self._record_bytes + self._record_bytes // 4

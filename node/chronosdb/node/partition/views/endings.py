@@ -94,7 +94,8 @@ class Endings:
 
     def begin_checkpoint(self, window_lsn: int) -> tuple[list[tuple[bytes, bytes]], list[bytes]]:
         """Forget the endings below `window_lsn` for good; return the rows to put and to delete."""
-        self.slide(window_lsn)
+        if window_lsn != self._window_lsn:
+            self.slide(window_lsn)
         self._saved.discard_all(self._passed)
         deletes = list(map(_key, self._passed_lsns))
         self._passed, self._passed_lsns = PendingSet(), []

@@ -416,12 +416,21 @@ class PartitionState:
         self.dedup.endings.slide(window.lsn)
         self._log.release_files()
 
-    def begin_checkpoint(self) -> Checkpoint:
-        """Take a consistent snapshot of the partition's state, for another thread to write."""
+    def prepare_checkpoint(self) -> Place:
+        """Make the reads that a checkpoint needs, and return the start of its dedup window."""
         window = Place(0, 0)
         if self._window_ms is not None:
             # Use applied records only: another leader may truncate the rest.
             window = self.window_at(self.applied_ms, self._window_ms)
+        self.dedup.endings.slide(window.lsn)
+        return window
+
+    def begin_checkpoint(self, prepared: Place | None = None) -> Checkpoint:
+        """Take a consistent snapshot of the partition's state, for another thread to write.
+
+        This reads nothing if it directly follows `prepare_checkpoint`, and is given its result.
+        """
+        window = prepared or self.prepare_checkpoint()
         forgotten = self._dedup_expiry.begin_checkpoint(window)
         reached = self._dedup_expiry.reached
         self.epochs.begin_at(self._log.start_lsn)

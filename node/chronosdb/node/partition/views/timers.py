@@ -202,7 +202,7 @@ class Timers:
         if self._horizon_ms is not None:
             taken = [due]
             while self._is_past_horizon(now_ms) and (left := limit - sum(d.size for d in taken)):
-                self._load_at_once()
+                self._load_at_once(taken)
                 taken.append(Due(*self.wheel.expire(now_ms, left)))
             due = joined(taken)
         if len(due.offsets):
@@ -228,7 +228,7 @@ class Timers:
                 now_ms
             ):
                 break
-            self._load_at_once()
+            self._load_at_once(waiting)
         for due in waiting:
             self.wheel.insert(due.due_ms, due.offsets)
 
@@ -438,8 +438,15 @@ class Timers:
             self.wheel = Wheel(now_ms, slots=self._memory.wheel_size)
             self._horizon_ms = BEGINNING_MS
 
-    def _load_at_once(self) -> None:
-        for portion in self.read(self.missing()):
+    def _load_at_once(self, taken: Sequence[Due] = ()) -> None:
+        """Load the next timers. If the read fails or stalls, put `taken` back into the wheel."""
+        try:
+            portions = self.read(self.missing())
+        except Exception:
+            for due in taken:
+                self.wheel.insert(due.due_ms, due.offsets)
+            raise
+        for portion in portions:
             self.load_portion(portion)
 
     def _insert(self, due: Due) -> None:

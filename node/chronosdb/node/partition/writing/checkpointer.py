@@ -16,9 +16,11 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.partition.views.dedup_expiry import Place
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import CorruptRecord
 
@@ -144,14 +146,13 @@ class Checkpointer:
         async with self.saving:
             if self._corruption is not None:
                 raise self._corruption
-            self._changed_ms = None
-            self._has_warned = False
             began_s = trio.current_time()
             try:
+                prepared = await patiently(self._prepare)
+                self._changed_ms = None
+                self._has_warned = False
                 with trio.CancelScope(shield=True):
-                    self.observe_time()
-                    self.before()
-                    checkpoint = self._state.begin_checkpoint()
+                    checkpoint = self._state.begin_checkpoint(prepared)
                     await self._env.threads.run(checkpoint.write)
                     self._state.end_checkpoint(checkpoint)
             except CorruptRecord as error:
@@ -159,6 +160,11 @@ class Checkpointer:
                 self._changed.set()
                 raise
         self._timings.add(trio.current_time() - began_s)
+
+    def _prepare(self) -> Place:
+        self.observe_time()
+        self.before()
+        return self._state.prepare_checkpoint()
 
     def _warn_disk_full(self) -> None:
         if not self._has_warned:

@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import Due, joined
+from chronosdb.node.partition.stored.due import NOTHING, Due, joined
 from chronosdb.node.partition.stored.reader import Fired, Stored
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
@@ -38,6 +38,7 @@ from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Stagi
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import (
     SEAL_KIND,
@@ -119,6 +120,8 @@ class _Decisions(Struct):
     drafts: list[Draft] = []
     refused: list[tuple[Proposal, ChronosError]] = []
     reads: list[tuple[Proposal, ReadNeeded]] = []
+    #: The due timers, which are out of the wheel.
+    expired: Due = NOTHING
 
     def add(self, proposal: Proposal) -> None:
         """Decide a request, unless the group already needs too many reads."""
@@ -418,11 +421,13 @@ class Committer:
             # This may hit corruption, so it runs while `_refuse_all` can reach every proposal.
             now_ms = self._env.clock.now_ms()
             if not 0 <= now_ms - self._window_checked_ms < self._window_check_ms:
-                self._slide_window(now_ms)
+                briefly(self._slide_window, now_ms)
             proposals = self._admit(self._queue.take()) if self._again is None else self._again
             self._again = None
             self._is_urgent = bool(self._queue)
             self._commit(proposals, now_ms)
+        except ReadStalled as stalled:
+            self._in_task(partial(self._wait_for_read, stalled))
         except CorruptRecord as error:
             step_down(self._replication, error)
             self._end_group()
@@ -478,7 +483,11 @@ class Committer:
         return sync if timer is None else min(timer, sync)
 
     def _commit(self, proposals: Sequence[Proposal], now_ms: int) -> None:
-        decisions = self._decide(proposals, now_ms)
+        try:
+            decisions = briefly(self._decide, proposals, now_ms)
+        except ReadStalled:
+            self._again = proposals
+            raise
         if decisions.reads:
             self._in_task(partial(self._read_for, proposals, decisions.reads))
             return
@@ -593,8 +602,8 @@ class Committer:
     def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> _Decisions:
         """Validate write requests and build their log records, using one clock reading for all.
 
-        Nothing is written, so the call is safe to repeat. Its only side effect comes from retention
-        requests, which stop consumer groups from starting in segments about to be deleted.
+        Nothing is written, so the call is safe to repeat unless it has taken due timers. Retention
+        requests also stop consumer groups from starting in segments about to be deleted.
         """
         state, events, next_offset = self._state, self._events, self._log.next_offset
         slide = self._slide_window
@@ -605,7 +614,15 @@ class Committer:
                 decisions.add_singles(item)
             else:
                 decisions.add(item)
+        if not decisions.reads:
+            limit = self._options.group_bytes // _FIRE_SHARE
+            decisions.expired = state.timers.expire(now_ms, limit)
         return decisions
+
+    async def _wait_for_read(self, stalled: ReadStalled) -> None:
+        await stalled.wait()
+        self._is_urgent = True
+        self._end_group()
 
     async def _read_for(
         self, proposals: Sequence[Proposal], reads: Sequence[tuple[Proposal, ReadNeeded]]
@@ -632,15 +649,13 @@ class Committer:
         """Assemble a group commit: fail refused requests, and add a FIRE record for due timers."""
         for proposal, error in decisions.refused:
             proposal.refused(error)
-        state, staging, drafts = self._state, decisions.staging, decisions.drafts
-        now_ms = staging.now_ms
-        expired = state.timers.expire(now_ms, self._options.group_bytes // _FIRE_SHARE)
+        staging, drafts, expired = decisions.staging, decisions.drafts, decisions.expired
         fired = staging.remaining(expired)
         if staging.due:
             fired = joined([fired, *staging.due])
         if len(fired.offsets):
             fired = fired.ordered()
-            drafts.append(records.fire(fired, now_ms, staging.epoch))
+            drafts.append(records.fire(fired, staging.now_ms, staging.epoch))
         adds_data = bool(staging.published) or staging.has_effects
         merged, published = coalesce(drafts, staging.published)
         nbytes = 0
@@ -741,10 +756,10 @@ class Committer:
         if 0 <= now_ms - self._window_checked_ms < _WINDOW_CHECK_MS:
             return False
         window_ms = self._options.dedup_window_ms
-        self._window_checked_ms = now_ms
         self._window_check_ms = min(window_ms // 1000, _WINDOW_CHECK_MAX_MS)
         self.observe_time()
         self._state.slide_window(max(now_ms, self._log.last_ts_ms), window_ms)
+        self._window_checked_ms = now_ms
         return True
 
 

@@ -1,0 +1,83 @@
+"""A read that hangs holds up its caller, but not the event loop."""
+
+import threading
+from functools import partial
+
+import pytest
+import trio
+
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.loop_reads import ReadStalled, briefly, patiently
+from chronosdb.node.runtime.threads import WorkerThreads
+from chronosdb.wal import LevelKV
+from tests.support.in_process import topic_broker
+from tests.support.raw_client import event
+
+ROWS = [(n.to_bytes(2), b"x") for n in range(1000)]
+
+
+async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
+    root = Environment().watched().open_views(str(tmp_path / "views"), 1 << 20)
+    views, keys = root.namespaced(b"p"), [key for key, _ in ROWS]
+    views.write(ROWS)
+    assert await patiently(lambda: list(views.scan())) == ROWS
+    assert await patiently(views.get_many, keys) == [b"x"] * len(ROWS)
+    disk, get, found = threading.Event(), LevelKV.get, []
+    monkeypatch.setattr(LevelKV, "get", lambda *args: disk.wait(20) and get(*args))
+
+    async def read(key):
+        found.append(await patiently(views.get, key))
+
+    async with trio.open_nursery() as nursery:
+        for key in keys[:3]:
+            nursery.start_soon(read, key)
+        await trio.sleep(0.1)
+        with pytest.raises(ReadStalled):
+            briefly(views.last)
+        assert (found, views.last()) == ([], keys[-1])
+        disk.set()
+    assert found == [b"x"] * 3
+    root.close()
+
+
+async def test_the_event_loop_runs_while_an_inline_commit_hangs():
+    disk = threading.Event()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(WorkerThreads().run_inline, partial(disk.wait, 20))
+        await trio.sleep(0.05)
+        assert nursery.child_tasks
+        disk.set()
+
+
+async def test_requests_wait_for_a_stalled_lookup_and_then_get_the_right_answer(clock):
+    async with topic_broker(clock) as (node, client):
+        await client.publish(event("a"))
+        await node.restart()  # The id is now in the views only.
+        await client.reconnect()
+        other = await node.connect()
+        await client.publish(event("b"))
+        async with trio.open_nursery() as nursery:
+            with node.threads.held("read_briefly"):
+                request, found = await client.publish_later(event("a")), []
+
+                async def get():
+                    found.append(await other.get("a"))
+
+                nursery.start_soon(get)
+                await trio.sleep(1)
+                assert not found
+        assert found[0].offset == 0
+        assert (await client.reply(request)).duplicates == b"\1"
+
+
+async def test_a_stalled_load_of_timers_loses_none(clock):
+    async with topic_broker(clock, memory_budget_bytes=512) as (node, client):
+        due_ms = node.now_ms + 60_000
+        await client.publish(*(event(str(n), due_ms + n) for n in range(300)))
+        await node.restart()
+        await client.reconnect()
+        await client.subscribe("g", credit=1000)
+        with node.threads.held("read_briefly"), node.threads.held("read"):
+            clock.jump(120)
+            await trio.sleep(1)
+        assert [one.offset for one in await client.drain(1000)] == list(range(300))
