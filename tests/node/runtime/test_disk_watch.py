@@ -17,12 +17,11 @@ class Watch:
             self.disk.sync(self.wait, seconds)
 
 
-def test_one_slow_fsync_is_not_typical_and_old_ones_say_nothing():
+def test_the_last_and_the_typical_fsync_count_until_they_are_old():
     watch = Watch()
-    watch.sync(0.125, 0.125, 2)
-    assert watch.disk.delay_s() == 0.125
-    watch.sync(2)
-    assert watch.disk.delay_s() == 2
+    for took_s, delay_s in ((0.125, 0.125), (2, 2), (0.125, 0.125), (2, 2), (2, 2), (0.125, 2)):
+        watch.sync(took_s)
+        assert watch.disk.delay_s() == delay_s
     watch.wait(2)
     assert watch.disk.delay_s() is None
 

@@ -123,8 +123,7 @@ async def _crawl_disk(stage: Stage) -> None:
 async def _sicken_leader(stage: Stage, sync_s: float) -> None:
     cluster, delay = stage.cluster, stage.cluster.sync_delay
     assert delay is not None
-    name = stage.rng.choice(await cluster.leaders(TOPIC))
-    delay.set(name, sync_s)
+    delay.set(name := stage.leader, sync_s)
     began_s = trio.current_time()
     await trio.sleep(_ASIDE_S)
     if len(cluster.nodes) > 1:
@@ -157,13 +156,15 @@ async def _leaders(stage: Stage) -> tuple[list[str], list[int]]:
 
 
 async def _all_well(stage: Stage) -> None:
-    """Wait until all replicas are in sync, and no earlier fault keeps a disk counted as slow."""
+    """Wait until all replicas are in sync and no disk counts as slow, and choose a leader."""
     await _in_sync(stage)
     with trio.fail_after(_IN_SYNC_S_MAX):
         async with connect(stage.cluster.servers, **stage.cluster.credentials) as db:
             while True:
                 status = await db.cluster.status()
-                if status.leader and all(one.kind != "disk_slow" for one in status.problems or ()):
+                is_slow = any(one.kind == "disk_slow" for one in status.problems or ())
+                if status.leader and not (is_slow or status.leaderless):
+                    stage.leader = stage.rng.choice(await db.cluster.topic(TOPIC)).leader
                     return
                 await trio.sleep(0.3)
 

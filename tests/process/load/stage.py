@@ -64,6 +64,8 @@ class Stage:
     problems: list[str] = field(default_factory=list)
     #: The duration of the latest start.
     start_s: float = 1.0
+    #: A node that led a partition when a fault was last prepared.
+    leader: str = "n1"
     pulse: Probe = field(init=False)
 
     def __post_init__(self) -> None:

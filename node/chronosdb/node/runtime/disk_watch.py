@@ -84,7 +84,7 @@ class DiskWatch:
         if waiting_s < STALL_S and last_began_s > now_s - waiting_s:
             waiting_s = 0.0
         took_s = sorted(ended - began for began, ended in syncs if began > -inf)
-        return max(waiting_s, took_s[(len(took_s) - 1) // 2])
+        return max(waiting_s, last_ended_s - last_began_s, took_s[(len(took_s) - 1) // 2])
 
 
 @final
