@@ -135,8 +135,8 @@ def _brief(seed: int, long: Swarm, share: float) -> Swarm:
     """
     pace = share**0.5
     longest_ms = {
-        # Clients ping every three seconds.
-        "idle_timeout_ms": 4_000,
+        # Clients ping a cluster every three seconds, and a standalone node every ten.
+        "idle_timeout_ms": 4_000 if long.nodes > 1 else 12_000,
         "ack_timeout_ms": pace * 2_000,
         "backoff_ms": pace * 1_000,
         "backoff_max_ms": pace * 1_000,

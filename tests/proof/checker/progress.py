@@ -36,7 +36,8 @@ def _check_read(case: Case, one: Operation, partition: int, low: int, verdict: V
     least, most = case.brackets[number].reach(one.call.t_ns, one.t_ret, one.wall_ret)
     lives = log.lives.get(case.tables.groups.number(one.args["group"]), [])
     possible = [life for life in lives if life.line <= most and life.until_line > least]
-    if not possible:
+    # Line 0: retention has deleted the group's creation, even if no event went with it.
+    if not possible or possible[0].line == 0:
         return
     verdict.judge("I7", "cursors read", 1)
     wanted = [(life.low(least), life.low(most)) for life in possible]
