@@ -30,7 +30,7 @@ def leaders(node):
     return node.mode.metadata.leader, node.view.topics["t"].leaders[0]
 
 
-@pytest.mark.parametrize("sync_s", soak_after(2, [inf, 3, 0.3]))
+@pytest.mark.parametrize("sync_s", soak_after(1, [inf, 3, 0.3]))
 async def test_a_leader_with_a_sick_disk_steps_aside_until_it_recovers(clock, disks, sync_s):
     async with cluster(clock) as nodes, nodes.library() as db:
         sick = nodes[(await nodes.topic(partitions=1)).leaders[0]]

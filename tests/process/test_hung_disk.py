@@ -1,0 +1,41 @@
+"""A real standalone node keeps answering while its fsyncs hang, and says that they do."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+import trio
+
+from tests.process.conftest import StartNode
+from tests.process.faults_machine import SyncDelay
+from tests.process.harness import TOPIC, chronos, client, free_port, http_get
+
+
+@pytest.mark.soak
+async def test_a_hung_fsync_is_reported_everywhere(start_node: StartNode, tmp_path: Path) -> None:
+    if reason := SyncDelay.missing():
+        pytest.skip(reason)
+    delay, http = SyncDelay(tmp_path / "delay"), f"127.0.0.1:{free_port()}"
+    node = await start_node("--http", http, wrapper=delay.wrapper("node"))
+    async with client(node, timeout_s=60) as db:
+        for _ in range(50):  # The event loop then waits for the journal's fsyncs.
+            await db.publish(TOPIC, b"before")
+        delay.set("node", 3600)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(db.publish, TOPIC, b"during")
+            nursery.start_soon(db.create_topic, "written-to-raft")
+            await trio.sleep(6)
+            assert await http_get(http, "/health") == (200, "OK")
+            assert await http_get(http, "/ready") == (503, "DISK STALLED")
+            _, page = await http_get(http, "/metrics")
+            assert 'chronosdb_problem{kind="disk_stalled"} 1' in page
+            [waiting_s] = re.findall(
+                r"^chronosdb_disk_write_waiting_seconds (.+)", page, re.MULTILINE
+            )
+            assert float(waiting_s) >= 5
+            status = await chronos("--server", node.address, "cluster", "status", "--check")
+            assert (status.code, "disk_stalled" in status.out) == (7, True)
+            delay.set("node", 0)
+        assert await http_get(http, "/ready") == (200, "READY")
