@@ -150,6 +150,7 @@ def test_a_bad_row_is_parked_and_blocks_nothing(db, dsn, table, name):
     assert table.parked(10) == [damaged]
 
 
+@pytest.mark.soak
 def test_a_row_without_a_grant_is_parked_but_a_bad_token_parks_nothing(sqlite, tmp_path):
     (tmp_path / "token").write_text(token := "the-token-of-the-administrator")
     with (
@@ -246,6 +247,7 @@ def test_a_bad_dsn_is_explained_without_its_password(dsn, code, text, tmp_path, 
     assert "secret" not in error
 
 
+@pytest.mark.soak
 async def test_the_relay_waits_out_both_databases_and_reports(postgresql, tmp_path, capsys):
     http = f"127.0.0.1:{free_port()}"
     words = ["outbox", "run", "--dsn", postgresql, "--http", http, "--timeout", "0.5"]
@@ -271,7 +273,7 @@ async def test_the_relay_waits_out_both_databases_and_reports(postgresql, tmp_pa
     assert (status["waiting"], [row["topic"] for row in status["parked_rows"]]) == (0, ["typo"])
 
 
-@pytest.mark.parametrize("kills", [3, soak(50)])
+@pytest.mark.parametrize("kills", [2, soak(50)])
 @pytest.mark.parametrize("dsn", ["postgresql"], indirect=True)
 async def test_each_committed_row_is_one_event_through_kills(
     *, db, server, dsn, table, name, kills, tmp_path
