@@ -86,7 +86,10 @@ class Nemesis:
             self._watch = None
 
     async def begin(self) -> None:
+        """Start all nodes and wait until they serve, which takes long on slow disks."""
         await self._with_all(Supervisor.start)
+        for supervisor in self.supervisors:
+            await supervisor.computer.settled()
 
     async def heal(self) -> None:
         """Restore all links, disks and clocks, and make sure that every node is running."""
