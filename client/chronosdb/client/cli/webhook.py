@@ -12,7 +12,7 @@ from chronosdb.client import Client, IssuedSecret, NotFound, Webhook
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.time_options import cli_start, tz_option
-from chronosdb.client.cli.values import format_time, parsed_by, struct_json
+from chronosdb.client.cli.values import Seconds, format_time, parsed_by, struct_json
 from chronosdb.wire.units import format_duration
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -20,7 +20,12 @@ F = TypeVar("F", bound=Callable[..., Any])
 _SETTINGS = (
     ("--concurrency", int, "N", "Most calls in progress.  [default: 16]"),
     ("--rate", float, "N", "Most calls per second. 0: no limit, the default."),
-    ("--timeout", str, "DURATION", "Time that the endpoint has to respond.  [default: 30s]"),
+    (
+        "--timeout",
+        Seconds(min=0, min_open=True),
+        "DURATION",
+        "Time that the endpoint has to respond.  [default: 30s]",
+    ),
     ("--max-attempts", int, "N", "Failures that make an event a dead letter.  [default: 20]"),
     ("--backoff", str, "DURATION", "Delay before the first retry; it doubles.  [default: 5s]"),
     ("--backoff-max", str, "DURATION", "Longest delay between retries.  [default: 12h]"),
