@@ -101,13 +101,15 @@ class Quota:
     def _slots(self, node: _Node, limit: int) -> tuple[int, int, int]:
         """Return a node's fair share of the free slots, when to ask again, and its spare slots."""
         fair, left = 0, limit
-        needs = [(min(sum(one.demand[:2]), limit), one) for one in self._nodes.values()]
-        level = _water_level([need for need, _ in needs], limit)
-        left -= sum(min(need, level) for need, _ in needs)
-        for need, one in needs:  # Those that have waited longest get the remainder.
+        needs = {name: one.demand.leased + one.demand.wanted for name, one in self._nodes.items()}
+        level = _water_level([*needs.values()], limit)
+        left -= sum(min(need, level) for need in needs.values())
+        # Moving a slot leaves it idle for a moment, so the remainder moves only if a node has none.
+        for name in sorted(needs) if level else needs:
+            need = needs[name]
             extra = int(need > level and left > 0)
             left -= extra
-            if one is node:
+            if self._nodes[name] is node:
                 fair = min(need, level) + extra
         others = (one for one in self._nodes.values() if one is not node)
         free = limit - sum(max(one.demand.leased, min(one.share.slots, limit)) for one in others)
