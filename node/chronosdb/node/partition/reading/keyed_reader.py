@@ -8,6 +8,7 @@ from operator import attrgetter
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader, Spawn
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
+from chronosdb.node.partition.reading.resources import PageBuffer
 from chronosdb.sched import Grant, LookAheadQueue
 
 
@@ -19,6 +20,8 @@ class KeyedReader(GroupReader):
     ) -> None:
         super().__init__(fetcher, prefetcher, spawn, queue.cursor.low)
         self._queue = queue
+        #: The first position of the latest delivery, and of the one for which the last read began.
+        self._first = self._read_for = -1
         self._keys = GroupReader(fetcher, prefetcher, spawn, queue.cursor.low)
 
     def keeps_up(self, end: int) -> bool:
@@ -48,5 +51,11 @@ class KeyedReader(GroupReader):
         return bool(keys)
 
     def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
-        later = (grant for grant in grants if grant.start >= grants[0].start)
-        return sorted(later, key=attrgetter("start"))
+        self._first = grants[0].start
+        # A read may end early. If it did so before the first event, the next one begins there.
+        lowest = self._first if self._first == self._read_for else 0
+        return sorted((one for one in grants if one.start >= lowest), key=attrgetter("start"))
+
+    def _start(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
+        self._read_for = self._first
+        super()._start(buffer, grants)
