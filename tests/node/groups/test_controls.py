@@ -5,9 +5,18 @@ from __future__ import annotations
 import pytest
 import trio
 
-from chronosdb.client import Conflict, Event, GroupControls, InvalidArgument, NotFound, Worker
+from chronosdb.client import (
+    Conflict,
+    Event,
+    GroupControls,
+    InvalidArgument,
+    NotFound,
+    Overloaded,
+    Worker,
+)
 from chronosdb.raft import FeatureLevel, PauseGroup, UpdateGroup
 from chronosdb.raft.machine.features import required_level
+from chronosdb.wire import messages as m
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
@@ -147,6 +156,16 @@ async def test_bad_controls_are_refused_and_change_nothing(clock):
         with pytest.raises(Conflict, match="Kafka"):
             await db.pause_group("t", "k")
         assert {group.controls for group in await db.groups("t")} == {GroupControls()}
+
+
+async def test_a_full_disk_refuses_a_pause_and_deliveries_go_on(clock):
+    async with topic_broker(clock) as (node, client):
+        await client.subscribe()
+        await client.publish(event("a"))
+        node.leave_free(500_000)
+        with pytest.raises(Overloaded, match="no disk space"):
+            await client.call(m.PauseGroup, "t", "g", "")
+        assert ids(await client.drain(200)) == ["a"]
 
 
 async def test_a_deleted_group_loses_its_controls(clock):

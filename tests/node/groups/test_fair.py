@@ -30,6 +30,17 @@ async def test_a_small_key_passes_a_flood_even_after_a_crash(clock, cache):
         assert ids(await later.drain(100)) == ["a0", "b0", "a1", "b1", "a2", "a3"]
 
 
+async def test_a_backlog_on_disk_is_delivered_whole_and_in_turns(clock):
+    async with topic_broker(clock, record_cache_bytes=0, segment_bytes=32_768) as (node, client):
+        for key in "abc":
+            await client.publish(*(event(f"{key}{i}", key=key.encode()) for i in range(300)))
+        await node.wait(100)
+        subscription = await client.subscribe(mode="fair", credit=0)
+        await node.wait(100)
+        await client.post(m.Credit(subscription, 900))
+        assert ids(await client.drain(100)) == [f"{key}{i}" for i in range(300) for key in "abc"]
+
+
 async def test_partitions_take_turns_for_a_members_credits(clock):
     async with topic_broker(clock) as (node, client), node.library() as db:
         await client.create_topic("two", 2)
