@@ -288,8 +288,8 @@ async def compact_among_crashes(clock, seed):
                 await trio.sleep(rng.random() * 2)
         await finished(db)
         for n, node in enumerate(nodes.running):
+            await trio.sleep(3)  # A node that has just returned may be copying the whole log.
             await node.kill()
             for found in (await rows(db), await consumed(db, f"g{n}")):
                 assert {row[2]: row[3] for row in found} == values
             await node.start()
-        return len(found)
