@@ -128,7 +128,7 @@ def _raft(data: bytes) -> Feature:
         check(message)
         heard.append(message)
 
-    RaftChannel(cast("Peers", line), deliver)
+    RaftChannel(cast("Peers", line), deliver, lambda: True)
     try:
         line.handlers[Channel.RAFT]("n1", data)
     except BadFrame as error:
