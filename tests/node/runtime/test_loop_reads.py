@@ -67,7 +67,8 @@ async def test_requests_wait_for_a_stalled_lookup_and_then_get_the_right_answer(
                 await trio.sleep(1)
                 assert not found
         assert found[0].offset == 0
-        assert (await client.reply(request)).duplicates == b"\1"
+        with trio.fail_after(1):
+            assert (await client.reply(request)).duplicates == b"\1"
 
 
 async def test_a_stalled_load_of_timers_loses_none(clock):
