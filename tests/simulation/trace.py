@@ -42,7 +42,7 @@ class Trace:
         update = self._hash.update
         update(f"\n{self._now_s():.9f} {what}".encode())
         for detail in details:
-            update(detail if isinstance(detail, bytes) else f" {detail}".encode())
+            update(detail if isinstance(detail, bytes | memoryview) else f" {detail}".encode())
 
     def fault(self, kind: str, *details: object) -> None:
         """Count, hash and log an injected fault."""
