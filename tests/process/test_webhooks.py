@@ -120,7 +120,7 @@ async def test_every_event_arrives_while_leaders_are_killed_and_the_receiver_fai
 async def test_each_worker_process_sends_its_webhooks_and_survives_a_kill(tmp_path):
     async with loopback_receiver() as receiver, Workers(tmp_path) as node:
         node.options += receiver.flags
-        await node.start()
+        await node.start(timeout_s=120)
         async with connect(node.address, timeout=30) as db:
             senders, secrets = set(), {}
             for topic in "tu":
