@@ -33,23 +33,30 @@ def has_greenlets() -> bool:
     return _gevent() is not None
 
 
-def start_daemon(function: Callable[[], None], name: str) -> None:
-    """Run `function` in an operating system thread that does not delay interpreter exit."""
-    if gevent := _gevent():
+def start_daemon(
+    function: Callable[[], None], name: str, *, on_end: Callable[[], None] = lambda: None
+) -> None:
+    """Run `function` in an operating system thread that does not delay interpreter exit.
+
+    `on_end` is the thread's last action. The interpreter can crash if it exits before that, while
+    the thread still switches greenlets.
+    """
+    gevent = _gevent()
+
+    def run() -> None:
+        try:
+            function()
+        finally:
+            if gevent:
+                gevent.get_hub().destroy(destroy_loop=True)  # Closes the hub's file descriptors.
+            on_end()
+
+    if gevent:
         gevent.get_hub()  # Two threads that create the first hub at once deadlock on an import.
         # An event loop in a greenlet would count as running in every other greenlet too.
-        gevent.monkey.get_original("_thread", "start_new_thread")(
-            _run_with_own_hub, (gevent, function)
-        )
+        gevent.monkey.get_original("_thread", "start_new_thread")(run, ())
     else:
-        threading.Thread(target=function, name=name, daemon=True).start()
-
-
-def _run_with_own_hub(gevent: Any, function: Callable[[], None]) -> None:
-    try:
-        function()
-    finally:
-        gevent.get_hub().destroy(destroy_loop=True)  # Closes the hub's file descriptors.
+        threading.Thread(target=run, name=name, daemon=True).start()
 
 
 def thread_id() -> int:

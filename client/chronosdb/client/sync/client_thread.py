@@ -31,12 +31,13 @@ class ClientThread:
         self._ended: Promise[None] = Promise()
         self._portal: Portal | None = None
         self._stopping = False
+        self._error: BaseException | None = None
         self._stop: anyio.Event
 
     def start(self) -> tuple[Bridge, Client]:
         """Connect, and return the client with its bridge. Dropping the bridge stops the thread."""
         try:
-            start_daemon(self._run, "chronosdb-client")
+            start_daemon(self._run, "chronosdb-client", on_end=self._end)
             portal, client = self._connected.wait()
         except BaseException:
             self._request_stop()
@@ -63,10 +64,13 @@ class ClientThread:
             run_event_loop(self._serve())
         except BaseException as error:  # noqa: BLE001 - raised in the waiting thread
             self._connected.fail(error)
-            self._ended.fail(error)
-        finally:
-            _running.discard(self)
-            self._ended.resolve(None)
+            self._error = error
+
+    def _end(self) -> None:
+        _running.discard(self)
+        if self._error is not None:
+            self._ended.fail(self._error)
+        self._ended.resolve(None)
 
     async def _serve(self) -> None:
         self._stop = anyio.Event()
