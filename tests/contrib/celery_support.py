@@ -54,13 +54,16 @@ class Site:
     @contextmanager
     def command(self, *words: str) -> Iterator[subprocess.Popen]:
         """Run `celery`, and kill it with its children when the block ends."""
-        environment = {"TEST_CELERY": self._settings, "PYTHONPATH": str(Path(__file__).parent)}
+        path = os.pathsep.join(
+            filter(None, (str(Path(__file__).parent), os.environ.get("PYTHONPATH")))
+        )
+        environment = {"TEST_CELERY": self._settings, "PYTHONPATH": path}
         log = self.directory / "log"
         with log.open("ab") as output:
             process = subprocess.Popen(
                 [Path(sys.executable).with_name("celery"), "-A", "celery_app", *words],
                 cwd=self.directory,
-                env=os.environ | environment | {"C_FORCE_ROOT": "1"},
+                env=os.environ | environment | {"C_FORCE_ROOT": "1", "PYTHONFAULTHANDLER": "1"},
                 stdout=output,
                 stderr=output,
                 start_new_session=True,

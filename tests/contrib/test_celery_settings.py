@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from importlib.metadata import version
 
 import pytest
 from hypothesis import given
@@ -26,6 +27,10 @@ def test_a_url_has_nodes_a_token_a_prefix_and_tls():
     found = settings("chronos://:s%3Bc/r@t@n1:9000,n2:9001/shop?tls=1&timeout=3s")
     assert (found.addresses, found.token) == ("n1:9000,n2:9001", "s;c/r@t")
     assert (found.prefix, found.tls_context(), found.timeout) == ("shop", True, "3s")
+
+
+def test_the_transport_reports_the_installed_version():
+    assert Connection("chronos://n").transport.driver_version() == version("chronosdb")
 
 
 def test_celerys_list_of_urls_is_one_cluster():

@@ -18,6 +18,7 @@ from chronosdb.contrib.celery.envelope import Envelope
 from tests.contrib.celery_support import close_clients, until
 from tests.contrib.conftest import running_node
 from tests.process.harness import free_port
+from tests.support.soak import soak
 
 pytestmark = pytest.mark.slow
 
@@ -97,7 +98,7 @@ def test_a_queue_has_a_group_and_retention_before_its_first_consumer(connection,
     assert db.topic(f"{name}.jobs").settings["retention_ms"] == 86_400_000
 
 
-@pytest.mark.parametrize("maximum", [None, 9])
+@pytest.mark.parametrize("maximum", [None, soak(9)])
 def test_a_backlog_is_taken_in_order_of_priority(connection, maximum):
     queue = Queue("jobs", max_priority=maximum)
     for priority in [3, 9, 0] * 15:
@@ -285,6 +286,8 @@ def test_an_unused_temporary_queue_expires(connection, monkeypatch):
     until(lambda: not queue.channel._broker.mailboxes._listening)
     with pytest.raises(ChannelError, match="NOT_FOUND"):
         queue.queue_declare(passive=True)
+    with pytest.raises(ChannelError, match="NOT_FOUND"):
+        queue.consume("tag", pytest.fail)
 
 
 def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path):

@@ -70,6 +70,8 @@ class Channel(StdChannel):
         #: By delivery tag: a stored message, or the function that requeues a temporary one.
         self._unacked: dict[str, Lease | Callable[[], None]] = {}
         self._tags = count(1)
+        #: The temporary queue names declared here. One that has expired is not a stored queue.
+        self._temporary: set[str] = set()
         strategy = connection.client.transport_options.get("queue_order_strategy")
         self._queues_in_order = strategy == "priority"
 
@@ -134,6 +136,7 @@ class Channel(StdChannel):
                 raise _not_found("queue", queue)
         elif is_temporary(queue, short_lived=short_lived, arguments=arguments):
             mailbox = mailboxes.declare(queue, arguments.get("x-expires"))
+            self._temporary.add(queue)
             if is_reply_queue(queue):
                 mailboxes.bind(mailbox, Binding("", "direct", queue, queue))
             return Declared(queue, len(mailbox))
@@ -183,6 +186,7 @@ class Channel(StdChannel):
 
     def after_reply_message_received(self, queue: str) -> None:
         """Delete the queue that collected the replies to a control command."""
+        self._temporary.discard(queue)
         self._broker.mailboxes.delete(queue)
 
     def _unsupported(self, *_: Any, **__: Any) -> NoReturn:
@@ -247,6 +251,8 @@ class Channel(StdChannel):
         """Have `drain_events` pass a queue's messages to `callback`."""
         self.connection.open_waker()
         queues, mailbox = self._broker.queues, self._broker.mailboxes.get(queue)
+        if mailbox is None and queue in self._temporary:
+            raise _not_found("queue", queue)
         place = len(self._consumers) if self._queues_in_order else 0
         self._consumers[consumer_tag] = Consumer(callback, no_ack, mailbox)
         if mailbox is not None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 import os
-from importlib.metadata import packages_distributions, version
+from importlib.metadata import PackageNotFoundError, version
 from itertools import count
 from typing import Any, Final
 from urllib.parse import quote
@@ -60,7 +60,10 @@ class Transport(base.Transport):
 
     def driver_version(self) -> str:
         """Return the version of the installed client."""
-        return version(packages_distributions()["chronosdb"][0])
+        try:
+            return version("chronosdb-client")
+        except PackageNotFoundError:
+            return version("chronosdb")
 
     def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
         """Return the broker URL, with its token hidden unless `include_password` is set."""
