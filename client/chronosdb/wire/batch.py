@@ -232,7 +232,7 @@ class EventBatch:
                 end += sum(column)
         return end
 
-    def check_limits(self) -> None:
+    def check_limits(self, key_bytes: int = MAX_KEY_BYTES) -> None:
         """Validate a published batch before the leader accepts it.
 
         Raises:
@@ -244,7 +244,7 @@ class EventBatch:
                 f"message_id is {wrong[0]} bytes; 1 to {MAX_MESSAGE_ID_BYTES} are allowed"
             )
         if len(self._body_columns) > 1:
-            _at_most("key", self.key_len, MAX_KEY_BYTES)
+            _at_most("key", self.key_len, key_bytes)
             _at_most("meta", self.meta_len, MAX_META_BYTES)
         if self._payload_bytes > MAX_PAYLOAD_BYTES:
             _at_most("payload", self.payload_len, MAX_PAYLOAD_BYTES)

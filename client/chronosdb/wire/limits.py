@@ -16,6 +16,8 @@ MAX_CONTROL_FRAME_BYTES: Final = 64 * 1024
 MAX_PAYLOAD_BYTES: Final = 4 * 1024 * 1024
 MAX_MESSAGE_ID_BYTES: Final = 128
 MAX_KEY_BYTES: Final = 1024
+#: The key of a Kafka record may be as long as a batch's length column allows.
+MAX_KAFKA_KEY_BYTES: Final = 65_535
 MAX_META_BYTES: Final = 64 * 1024
 MAX_BATCH_EVENTS: Final = 65_536
 

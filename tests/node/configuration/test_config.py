@@ -36,6 +36,8 @@ OTHER = {
     "http_idle_timeout": "11m",
     "kafka_listen": "127.0.0.1:9092",
     "kafka_advertise": "broker.test:9092",
+    "kafka_auto_create": "false",
+    "kafka_partitions": "6",
     "insecure_i_know": "true",
     "tls_cert": "n1.pem",
     "tls_key": "n1.key",

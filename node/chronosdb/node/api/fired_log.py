@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import pairwise
 from typing import Final, NamedTuple
+from weakref import WeakKeyDictionary
 
 from chronosdb.node.api.operation import client_error
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.stored.reader import Slice, first_since
+from chronosdb.node.partition.stored.reader import Slice, fire_times, first_since
 from chronosdb.node.partition.stored.targeted import GroupFilter
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import OutOfRange, WalError
@@ -20,6 +23,8 @@ from chronosdb.wire.errors import NotLeader, Overloaded
 _TAIL: Final = 1024
 #: Kafka's batches number their records with 32 bits.
 _SPAN_MAX: Final = 2**30
+#: What searches by time have learned about each open partition.
+_MAXIMA: Final = WeakKeyDictionary[Partition, dict[int, int]]()
 
 
 class PositionRange(NamedTuple):
@@ -40,6 +45,30 @@ class FiredEvents(NamedTuple):
     runs: list[tuple[int, EventBatch, range]]
     #: The number of positions, if that is not the length of `due_ms`.
     span: int | None = None
+    #: If the time of firing is the timestamp: each distance at which it changes, and the new time.
+    fire_times: Sequence[tuple[int, int]] = ()
+
+    @property
+    def size(self) -> int:
+        """The number of positions."""
+        return len(self.due_ms) if self.span is None else self.span
+
+    def by_fire_time(self) -> Iterator[FiredEvents]:
+        """Split the events into parts that have at most one entry in `fire_times`."""
+        if len(self.fire_times) <= 1:
+            yield self
+            return
+        left = deque(self.runs)
+        for (start, fired_ms), (stop, _) in pairwise([*self.fire_times, (self.size, 0)]):
+            runs = []
+            while left and left[0][0] < stop:
+                at, batch, rows = left.popleft()
+                runs.append((at - start, batch, rows[: stop - at]))
+                if len(rows) > stop - at:
+                    left.appendleft((stop, batch, rows[stop - at :]))
+            places = (i for at, _, rows in runs for i in range(at, at + len(rows)))
+            due_ms = {i: self.due_ms[start + i] for i in places}
+            yield FiredEvents(self.start + start, due_ms, runs, stop - start, [(0, fired_ms)])
 
 
 class FiredLog:
@@ -49,6 +78,8 @@ class FiredLog:
         if partition.stopping:
             raise NotLeader(f"this node no longer leads that partition of {topic.name!r}")
         self.topic = topic
+        #: Whether an event's timestamp is the time of its firing.
+        self.uses_fire_time = bool(topic.settings.get("timestamp_type"))
         self._partition = partition
 
     @property
@@ -59,6 +90,22 @@ class FiredLog:
         return PositionRange(
             partition.state.first_position, partition.committer.end_position, epoch
         )
+
+    @property
+    def lowest(self) -> int:
+        """The lowest position to read from. As in Kafka, compaction alone does not raise it."""
+        state = self._partition.state
+        return state.deleted_below if state.kept else state.first_position
+
+    @property
+    def maxima(self) -> dict[int, int]:
+        """The partition's cache for `TimeSearch`."""
+        return _MAXIMA.setdefault(self._partition, {})
+
+    def count_fetched(self, events: int, nbytes: int) -> None:
+        """Add a fetch's records to the topic's counters."""
+        self._partition.counters.fetched += events
+        self._partition.counters.fetched_bytes += nbytes
 
     def has_changed(self, position: int) -> bool:
         """Tell whether an event has fired at `position`, or this node has stopped leading."""
@@ -78,12 +125,23 @@ class FiredLog:
             if position < partition.state.kept.end:
                 return await self._read_compacted(position, nbytes, visible)
             due, slices = await self._read(position, nbytes)
+            pieces = visible.pieces(slices)
+            runs = [(at, s.stored.batch, range(s.start, s.stop)) for at, s in pieces]
+            times = await self._fire_times(position, visible.done) if self.uses_fire_time else ()
         except WalError as error:
             if partition.stopping or isinstance(error, OutOfRange):
                 raise Overloaded("the log changed during the read; try again") from None
             raise client_error(error) from error
-        runs = [(at, s.stored.batch, range(s.start, s.stop)) for at, s in visible.pieces(slices)]
-        return FiredEvents(position, due.due_ms[: visible.done].tolist(), runs)
+        return FiredEvents(position, due.due_ms[: visible.done].tolist(), runs, None, times)
+
+    async def _fire_times(self, position: int, count: int) -> list[tuple[int, int]]:
+        events, stop = self._partition.events, position + count
+        times = fire_times(events.cached.fire, position, stop)
+        if times is None:
+            times = await events.in_thread(partial(events.reader().fire_times, position, stop))
+        if position < self._partition.state.kept.end:
+            raise OutOfRange(f"position {position} has just been compacted")
+        return [(at - position, fired_ms) for at, fired_ms in times]
 
     async def _read(self, position: int, nbytes: int) -> tuple[Due, list[Slice]]:
         events, end = self._partition.events, self._partition.committer.end_position
@@ -114,19 +172,22 @@ class FiredLog:
             for i in range(piece.start, piece.stop)
         ]
         span = places[visible.done] if visible.done < len(places) else stop - position
-        return FiredEvents(
-            position, dict(zip(places, rows.due_ms.tolist(), strict=True)), runs, span
-        )
+        times: list[tuple[int, int]] = []
+        if self.uses_fire_time:
+            for at, fired_ms in zip(places[: visible.done], rows.fired_ms.tolist(), strict=False):
+                if not times or times[-1][1] != fired_ms:
+                    times.append((at if times else 0, fired_ms))
+        due_ms = dict(zip(places, rows.due_ms.tolist(), strict=True))
+        return FiredEvents(position, due_ms, runs, span, times)
 
-    async def first_since(self, time_ms: int) -> tuple[int, int] | None:
-        """Return the position and fire time of the first event that fired at or after `time_ms`."""
+    async def fired_since(self, time_ms: int) -> int:
+        """Return the position of the first event that fired at or after `time_ms`, or the end."""
         log, (start, end, _) = self._partition.history().log, self.positions
 
-        def find() -> tuple[int, int] | None:
+        def find() -> int:
             if (kept := self._partition.state.kept.first_since(time_ms)) is not None:
-                return kept
+                return kept[0]
             record = first_since(log, time_ms)
-            position = end if record is None else max(start, record.position)
-            return (position, log.at_position(position).ts_ms) if position < end else None
+            return end if record is None else record.position
 
-        return await self._partition.events.in_thread(find)
+        return min(max(start, await self._partition.events.in_thread(find)), end)

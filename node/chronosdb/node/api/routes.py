@@ -44,6 +44,7 @@ class Routes:
     #: The live nodes that have a Kafka listener, by name.
     nodes: dict[str, Endpoint]
     topics: list[TopicInfo]
+    feature_level: int
 
 
 class RouteFinder:
@@ -76,7 +77,7 @@ class RouteFinder:
         }
         wanted = sorted(view.topics) if names is None else names
         topics = [view.topics[name] for name in wanted if name in view.topics]
-        return Routes(self._cluster_id, metadata.leader, me, nodes, topics)
+        return Routes(self._cluster_id, metadata.leader, me, nodes, topics, view.feature_level)
 
     async def _refresh(self) -> None:
         view, fanout = self._metadata.view, self._fanout

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import logging
+from typing import TYPE_CHECKING
 
 from chronosdb.node.api.service import Service
 from chronosdb.node.configuration.config import Config, ConfigError
+from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.environment import (
     Environment,
@@ -14,6 +16,9 @@ from chronosdb.node.runtime.environment import (
     advertised_address,
 )
 from chronosdb.node.tls.node_tls import NodeTls
+
+if TYPE_CHECKING:
+    from chronosdb.node.frontends.kafka.server import KafkaServer
 
 logger = logging.getLogger(__name__)
 
@@ -32,14 +37,15 @@ class KafkaListener:
         self._listeners: Listeners = ()
         #: The advertised host and port, once bound.
         self.address: tuple[str, int] | None = None
+        self._server: KafkaServer | None = None
         if config.kafka_listen is None:
             return
         try:
-            from chronosdb.node.frontends.kafka.server import KafkaServer  # noqa: PLC0415
+            from chronosdb.node.frontends.kafka import server  # noqa: PLC0415
         except ModuleNotFoundError as error:
             remedy = "install it with: pip install 'chronosdb[kafka]'"
             raise ConfigError([f"kafka_listen needs the module {error.name}; {remedy}"]) from None
-        self._server = KafkaServer
+        self._server_type = server.KafkaServer
 
     async def bind(self) -> None:
         """Open the listening sockets, or raise OSError."""
@@ -56,5 +62,10 @@ class KafkaListener:
     async def run(self, service: Service) -> None:
         """Serve Kafka clients until cancelled."""
         if self._listeners:
-            server = self._server(service, self._config, self._env)
-            await server.run(self._tls.wrap(self._listeners))
+            self._server = self._server_type(service, self._config, self._env)
+            await self._server.run(self._tls.wrap(self._listeners))
+
+    def metrics(self) -> list[Metric]:
+        """Describe the connections."""
+        count = 0 if self._server is None else self._server.connections
+        return [single_metric("kafka_connections", "Kafka clients connected.", count)]

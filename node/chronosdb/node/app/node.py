@@ -318,6 +318,7 @@ class Node:
                 *tls_metrics(self._tls),
                 *self._webhooks.metrics(),
                 waiting_metric(self._env.disk_watch),
+                *self._kafka.metrics(),
                 *budget_metrics(self._input, self._output),
                 *(self.service.metrics() if self.service else ()),
                 problem_metric(await overview.problems()),

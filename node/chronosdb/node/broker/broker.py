@@ -18,6 +18,7 @@ from chronosdb.node.broker.router import Router
 from chronosdb.node.broker.topic_rules import (
     check_bounds,
     check_cursors,
+    check_min_insync,
     check_settings,
     check_standalone,
     check_topic,
@@ -181,6 +182,16 @@ class Broker:
         """Return the partitions that this node leads, in order of topic creation."""
         return self._partition_manager.open_partitions()
 
+    def log_sizes(self) -> dict[tuple[str, int], int]:
+        """Return the bytes in each log that this node leads or follows, by topic and partition."""
+        manager = self._partition_manager
+        return {
+            (info.name, index): replica.log_bytes
+            for info in self.topics()
+            for index in range(info.partitions)
+            if (replica := manager.leading(info, index) or manager.following(info, index))
+        }
+
     def leaders(self, info: TopicInfo) -> list[str]:
         return self._partition_manager.leaders(info)
 
@@ -278,14 +289,7 @@ class Broker:
         If the maximum delay changes, `check_max_delay` is called to validate the new value. See
         `topic_updates.update_topic` for the errors.
         """
-
-        def validate(settings: Mapping[str, int]) -> None:
-            check_settings(name, settings, self._defaults)
-            if self._standalone:
-                check_standalone(settings)
-            if "max_delay_ms" in {*changes, *reset}:
-                check_max_delay(name, options_for(self._defaults.commit, settings).max_delay_ms)
-
+        validate = partial(self._check_updated, name, {*changes, *reset}, check_max_delay)
         await self.run_shielded(
             partial(update_topic, self._metadata, name, changes, reset, validate)
         )
@@ -300,6 +304,33 @@ class Broker:
         if warning := window_warning(name, changes, info.settings):
             logger.warning("%s", warning)
         return info
+
+    def check_update(
+        self,
+        name: str,
+        changes: Mapping[str, int],
+        reset: Sequence[str],
+        check_max_delay: Callable[[str, int], None],
+    ) -> None:
+        """Raise InvalidArgument if `update_topic` would find the resulting settings invalid."""
+        check_bounds(changes)
+        merged = {**self.topic(name).settings, **changes}
+        settings = {key: value for key, value in merged.items() if key not in reset}
+        self._check_updated(name, {*changes, *reset}, check_max_delay, settings)
+        check_min_insync(settings.get("min_insync", 1), settings.get("replication", 1))
+
+    def _check_updated(
+        self,
+        name: str,
+        changed: set[str],
+        check_max_delay: Callable[[str, int], None],
+        settings: Mapping[str, int],
+    ) -> None:
+        check_settings(name, settings, self._defaults)
+        if self._standalone:
+            check_standalone(settings)
+        if "max_delay_ms" in changed:
+            check_max_delay(name, options_for(self._defaults.commit, settings).max_delay_ms)
 
     async def delete_topic(self, info: TopicInfo) -> None:
         """Delete a topic with its groups and events.

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
+from functools import partial
 
 from chronosdb.node.broker.opener import PartitionDefaults
 from chronosdb.node.metadata.metadata import Metadata
@@ -32,6 +33,7 @@ class LiveSettings:
     def add(self, partition: Partition) -> None:
         """Apply current and future topic settings to a partition that this node now leads."""
         self._applied[partition] = None
+        partition.trimmer.is_kafka_group = partial(self._is_kafka_group, partition.id.topic)
         self._apply(partition)
 
     def remove(self, partition: Partition) -> None:
@@ -50,6 +52,10 @@ class LiveSettings:
                     if topic is not None and topic.settings is not applied:
                         self._apply(partition)
             await changed.wait()
+
+    def _is_kafka_group(self, topic: str, name: str) -> bool:
+        group = self._metadata.view.groups.get((topic, name))
+        return group is not None and group.mode == "kafka"
 
     def _apply(self, partition: Partition) -> None:
         topic, defaults = self._metadata.view.topics.get(partition.id.topic), self._defaults

@@ -67,6 +67,8 @@ def default_settings(defaults: PartitionDefaults, replication: int) -> dict[str,
         "retention_bytes": defaults.retention.nbytes,
         "cleanup": 0,
         "tombstone_ms": defaults.retention.tombstone_ms,
+        "timestamp_type": 0,
+        "retention_ignores_offsets": 0,
     }
 
 
@@ -103,12 +105,17 @@ def with_replication(command: CreateTopic, cluster: ClusterView, replication: in
             details={"setting": "replication"},
         )
     fewest = command.settings.get("min_insync") or default_min_insync(wanted)
-    if fewest > wanted:
+    check_min_insync(fewest, wanted)
+    return replace(command, settings={**command.settings, "replication": wanted}, fewest=fewest)
+
+
+def check_min_insync(fewest: int, replicas: int) -> None:
+    """Raise InvalidArgument if a topic needs more in-sync replicas than it has."""
+    if fewest > replicas:
         raise InvalidArgument(
-            f"min_insync is {fewest}, more than the number of replicas ({wanted}):"
+            f"min_insync is {fewest}, more than the number of replicas ({replicas}):"
             " no publish could succeed; lower min_insync"
         )
-    return replace(command, settings={**command.settings, "replication": wanted}, fewest=fewest)
 
 
 def exists_as_requested(command: CreateTopic, cluster: ClusterView) -> bool:

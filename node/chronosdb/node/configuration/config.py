@@ -45,7 +45,7 @@ from chronosdb.node.configuration.worker_addresses import (
     peer_address,
     worker_name,
 )
-from chronosdb.wire.limits import MAX_FRAME_BYTES
+from chronosdb.wire.limits import MAX_FRAME_BYTES, MAX_PARTITIONS_PER_TOPIC
 from chronosdb.wire.units import format_duration
 
 __all__ = ["Address", "Config", "ConfigError", "load_config", "node_command", "render_config"]
@@ -119,6 +119,19 @@ class Config:
         "",
         ADDRESS_OR_NOTHING,
         "Address at which Kafka clients reach this node, if different from kafka_listen.",
+    )
+    kafka_auto_create: bool = setting(
+        "true",
+        BOOLEAN,
+        "Create a topic when a Kafka client first uses it, if the client asks for that and its user "
+        "may create the topic.",
+    )
+    kafka_partitions: int = setting(
+        "1",
+        INTEGER,
+        "Number of partitions of a topic that a Kafka client creates without giving one.",
+        low="1",
+        high=str(MAX_PARTITIONS_PER_TOPIC),
     )
     insecure_i_know: bool = setting(
         "false",

@@ -130,33 +130,51 @@ class GroupAdmin:
         await self._lookup(topic, name)
         await self._broker.run_shielded(partial(self._delete, topic, name))
 
-    async def delete_topic(self, topic: str) -> None:
+    async def delete_topic(self, topic: str, *, despite_kafka: bool = False) -> None:
         """Delete a topic with its groups and events.
 
         Raises:
             NotFound: no such topic.
-            Conflict: the topic has consumers on a reachable node.
+            Conflict: the topic has consumers on a reachable node. With `despite_kafka`, only
+                native ones count.
             Overloaded: its transactions have not reached all other topics yet.
         """
+        check = partial(self._check_no_consumers, topic, despite_kafka=despite_kafka)
         if self._fanout.standalone:
-            await self._broker.run_shielded(partial(self._delete_topic_blocking_joins, topic))
+            await self._broker.run_shielded(
+                partial(self._delete_topic_blocking_joins, topic, check)
+            )
             return
         # Resolve the id first: another node may delete and recreate the topic during the requests.
         info = await self._broker.lookup(lambda: self._broker.topic(topic))
         parts = await self._collect(f.ListGroupParts(topic), f.GroupParts)
-        _check_no_consumers(topic, merge.consumed(parts.values()))
+        check(merge.consumed(parts.values()))
         if any(part.relaying for part in parts.values()):
             raise _still_relaying(topic)
         await self._broker.delete_topic(info)
         self._consumers.forget(topic)
 
-    async def _delete_topic_blocking_joins(self, topic: str) -> None:
+    async def _delete_topic_blocking_joins(
+        self, topic: str, check: Callable[[Sequence[str]], None]
+    ) -> None:
         names = [info.group for info in self._broker.groups(topic)]
-        _check_no_consumers(topic, [n for n in names if self._local.member_names(topic, n)])
+        check([n for n in names if self._local.member_names(topic, n)])
         if self._broker.relay.is_relaying(topic):
             raise _still_relaying(topic)
         with self._consumers.closed(topic):
             await self._broker.delete_topic(self._broker.topic(topic))
+
+    def _check_no_consumers(
+        self, topic: str, groups: Sequence[str], *, despite_kafka: bool
+    ) -> None:
+        if despite_kafka:
+            kafka = {info.group for info in self._broker.groups(topic) if info.mode == KAFKA_MODE}
+            groups = [name for name in groups if name not in kafka]
+        if groups:
+            raise Conflict(
+                f"topic {topic!r} is being consumed by group {', '.join(groups[:5])}: stop the"
+                " consumers first"
+            )
 
     async def _reset(
         self, topic: str, name: str, to: str | int, *, force: bool
@@ -331,14 +349,6 @@ class GroupAdmin:
 def _check_no_members(lock: f.LockGroup, count: int, hint: str) -> None:
     if count and not lock.force:
         raise Conflict(f"group {lock.group!r} has members now ({count}): stop them first{hint}")
-
-
-def _check_no_consumers(topic: str, groups: Sequence[str]) -> None:
-    if groups:
-        raise Conflict(
-            f"topic {topic!r} is being consumed by group {', '.join(groups[:5])}: stop the"
-            " consumers first"
-        )
 
 
 def _still_relaying(topic: str) -> Overloaded:

@@ -66,6 +66,12 @@ _COUNTERS: Final[Sequence[tuple[str, str, Callable[[Reading], int]]]] = (
         "Events sent to consumers, including redeliveries.",
         lambda r: r.counters.delivered,
     ),
+    ("kafka_fetched_events", "Events sent to Kafka consumers.", lambda r: r.counters.fetched),
+    (
+        "kafka_fetched_bytes",
+        "Bytes of records sent to Kafka consumers.",
+        lambda r: r.counters.fetched_bytes,
+    ),
     (
         "deliveries_retried",
         "Deliveries that failed (nack, ack timeout) and are tried again.",

@@ -331,6 +331,9 @@ class Dispatcher:
         cursor, end = saved.cursor, self._committer.end_position
         group = self._groups.get(name)
         if group is None:
+            if cursor.low < (first := self._state.first_position):  # Those events are deleted.
+                cursor = cursor.copy()
+                cursor.settle(cursor.low, first)
             return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), saved.since_ms)
         queue = group.queue
         return Progress(

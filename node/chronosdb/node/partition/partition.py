@@ -110,7 +110,7 @@ class Partition:
         self._stopping = False
         #: Set when the log is closed, after `stop`.
         self.closed = trio.Event()
-        self._counters = counters
+        self.counters = counters
         self.committer = Committer(
             env,
             log,
@@ -239,7 +239,7 @@ class Partition:
                 else PublishProposal(batch, on_outcome, wanted)
             )
         except (Overloaded, NotLeader) as error:
-            self._counters.record_outcome(error)
+            self.counters.record_outcome(error)
             raise
 
     def produce(
@@ -256,7 +256,7 @@ class Partition:
         self.committer.submit(ProduceProposal(effects, sequenced, counted, acks))
 
     def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:
-        self._counters.record_outcome(placement)
+        self.counters.record_outcome(placement)
         outcome(placement)
 
     def _too_large(self, nbytes: int) -> InvalidArgument:
@@ -397,7 +397,7 @@ class Partition:
 
         def written(error: ChronosError | None) -> None:
             if error is None and self.state.groups.get(name) is saved:
-                self._counters.retried -= len(rows)  # The record has just counted as failures.
+                self.counters.retried -= len(rows)  # The record has just counted as failures.
                 if (queue := self.dispatcher.queue(name)) is not None:
                     queue.reschedule(rows)
                     self.dispatcher.wake()
@@ -479,4 +479,5 @@ def retention_for(
         required_group=REDRIVE_GROUP if topic.endswith(SUFFIX) else None,
         compacts="compact" in cleanup,
         tombstone_ms=settings.get("tombstone_ms", limits.tombstone_ms),
+        ignores_offsets=bool(settings.get("retention_ignores_offsets")),
     )

@@ -46,6 +46,11 @@ class FollowerReads:
         """Whether a reader waits for the follower to apply more records."""
         return bool(self._waiting)
 
+    @property
+    def log_bytes(self) -> int:
+        """The size of the replica's log, in bytes."""
+        return self._opened.log.end_lsn - self._opened.log.start_lsn
+
     def applied(self) -> None:
         """Wake the waiting readers, because the follower has applied more records."""
         self._waiting.unpark_all()

@@ -12,6 +12,7 @@ from enum import IntEnum
 from typing import Final
 
 from chronosdb.raft.machine import commands
+from chronosdb.raft.machine.settings import KAFKA_SETTINGS
 
 
 class FeatureLevel(IntEnum):
@@ -46,6 +47,7 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
 SETTING_LEVELS: Final[Mapping[str, FeatureLevel]] = {
     "cleanup": FeatureLevel.V2,
     "tombstone_ms": FeatureLevel.V2,
+    **dict.fromkeys(KAFKA_SETTINGS, FeatureLevel.V2),
 }
 
 

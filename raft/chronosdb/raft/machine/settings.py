@@ -39,6 +39,42 @@ GROUP_CONTROLS: Mapping[str, Bounds] = MappingProxyType(
     {**GROUP_SETTINGS, "concurrency": Bounds(1), "rate": Bounds(1), "handler_rate": Bounds(1)}
 )
 
+#: Kafka's topic configs that have no effect here. A topic stores them in order to report them back.
+INERT_PREFIX = "kafka."
+_INERT_CONFIGS = (
+    "compression.type",
+    "file.delete.delay.ms",
+    "flush.messages",
+    "flush.ms",
+    "index.interval.bytes",
+    "local.retention.bytes",
+    "local.retention.ms",
+    "max.compaction.lag.ms",
+    "max.message.bytes",
+    "message.downconversion.enable",
+    "message.timestamp.after.max.ms",
+    "message.timestamp.before.max.ms",
+    "message.timestamp.difference.max.ms",
+    "min.cleanable.dirty.ratio",
+    "min.compaction.lag.ms",
+    "preallocate",
+    "segment.bytes",
+    "segment.index.bytes",
+    "segment.jitter.ms",
+    "segment.ms",
+)
+
+#: The settings that concern only Kafka clients.
+KAFKA_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
+    {
+        # A record's timestamp: 0 the producer's, 1 the time of firing.
+        "timestamp_type": Bounds(0, 1),
+        # 1 lets retention delete events that a Kafka group has not committed.
+        "retention_ignores_offsets": Bounds(0, 1),
+        **{INERT_PREFIX + name: Bounds(-2) for name in _INERT_CONFIGS},
+    }
+)
+
 TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     {
         **GROUP_SETTINGS,
@@ -55,6 +91,7 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
         # What removes fired events: 0 retention, 1 compaction, 2 both.
         "cleanup": Bounds(0, 2),
         "tombstone_ms": Bounds(0),
+        **KAFKA_SETTINGS,
     }
 )
 
@@ -77,7 +114,8 @@ def settings_problem(settings: Settings, known: Mapping[str, Bounds]) -> str | N
     for key, value in sorted(settings.items()):
         bounds = known.get(key)
         if bounds is None:
-            return f"unknown setting {quoted(key)}; valid settings: {', '.join(sorted(known))}"
+            valid = sorted(name for name in known if not name.startswith(INERT_PREFIX))
+            return f"unknown setting {quoted(key)}; valid settings: {', '.join(valid)}"
         if not bounds.low <= value <= bounds.high:
             return f"setting {key}={value} must be between {bounds.low} and {bounds.high}"
     return None

@@ -8,7 +8,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from chronosdb.raft.machine.features import LEVEL_SETTING
-from chronosdb.raft.machine.settings import Settings
+from chronosdb.raft.machine.settings import KAFKA_SETTINGS, Settings
 from chronosdb.raft.machine.sorted_map import SortedMap
 
 #: The leader of a partition that has none.
@@ -63,12 +63,12 @@ class TopicInfo:
         """Return whether a create request with these parameters matches this topic.
 
         A setting's former values match too, so that a program that creates its topic at every start
-        keeps working after the topic is updated.
+        keeps working after the topic is updated. Kafka's settings count only if the request has them.
         """
         history = (self.settings, *self.former_settings)
         return partitions == self.partitions and all(
             any(settings.get(key) == known.get(key) for known in history)
-            for key in {*settings, *self.settings}
+            for key in {*settings, *(self.settings.keys() - KAFKA_SETTINGS.keys())}
         )
 
     def target(self, partition: int) -> tuple[str, ...]:

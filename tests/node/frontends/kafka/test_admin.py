@@ -1,6 +1,12 @@
 """The admin APIs for topics, configs and groups."""
 
+import pytest
+import trio
+
+from chronosdb.node.frontends.kafka.errors import KafkaError
+from chronosdb.node.frontends.kafka.names import group_id_of, group_name, is_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode
+from chronosdb.node.frontends.kafka.topic_configs import TopicConfigs
 from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster
 from tests.support.kafka_member import Member, assignment, coordinator, stable_pair
 
@@ -20,13 +26,11 @@ async def configs_of(raw, name):
 async def test_configs_become_topic_settings(clock):
     async with kafka_broker(clock) as (_, db, raw):
         given = {"retention.ms": "60000", "retention.bytes": "-1", "chronos.max.pending": "9"}
-        assert not (await create(raw, given | {"segment.ms": "1"})).error_code
-        assert (await db.topic("new")).settings == {
-            "retention_ms": 60_000,
-            "dedup_window_ms": 60_000,
-            "retention_bytes": 0,
-            "max_pending": 9,
-        }
+        given |= {"flush.ms": str(2**63 - 1), "min.cleanable.dirty.ratio": "0.01"}
+        given |= {"compression.type": "lz4", "preallocate": "true"}
+        assert not (await create(raw, given)).error_code
+        native = {"retention_ms": 60_000, "dedup_window_ms": 60_000, "retention_bytes": 0}
+        await db.create_topic("new", max_pending=9, **native)  # The other configs are no conflict.
         assert (await configs_of(raw, "new")).items() >= given.items()
 
 
@@ -50,6 +54,8 @@ async def test_invalid_topics_get_kafkas_errors_and_a_dry_run_creates_nothing(cl
         ({"configs": {"retention.ms": "soon"}}, "invalid_config"),
         ({"configs": {"retention.ms": "-2"}}, "invalid_config"),
         ({"configs": {"chronos.acks": "-" + "9" * 19}}, "invalid_config"),
+        ({"configs": {"flush.ms": "-3"}}, "invalid_config"),
+        ({"configs": {"min.cleanable.dirty.ratio": "2"}}, "invalid_config"),
         ({"configs": {"retension.ms": "1"}}, "invalid_config"),
     ]
     async with kafka_broker(clock) as (_, _, raw):
@@ -58,6 +64,90 @@ async def test_invalid_topics_get_kafkas_errors_and_a_dry_run_creates_nothing(cl
                 assert (await create(raw, dry_run=dry_run, **fields)).error_code.name == error
         assert not (await create(raw, dry_run=True)).error_code
         assert await configs_of(raw, "new") is ErrorCode.unknown_topic_or_partition
+
+
+def test_below_level_2_only_configs_with_a_new_effect_are_refused():
+    defaults = {"retention_ms": 0, "dedup_window_ms": 9, "timestamp_type": 0, "cleanup": 0}
+    configs = TopicConfigs(defaults, 1)
+    old = {"segment.ms": "1", "segment.bytes": "big", "message.timestamp.type": "CreateTime"}
+    assert configs.new_settings(old | {"cleanup.policy": "delete"}) == {}
+    with pytest.raises(KafkaError, match="feature level 2"):
+        configs.new_settings({"message.timestamp.type": "LogAppendTime"})
+
+
+async def alter(raw, *configs, api="incremental_alter_configs", **fields):
+    rows = [{"name": n, "config_operation": op, "value": value} for n, op, value in configs]
+    resource = {"resource_type": 2, "resource_name": "t", "configs": rows}
+    return (await raw.request(api, 1, resources=[resource], **fields)).responses[0].error_code.name
+
+
+async def test_configs_are_set_appended_to_and_deleted(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        assert await alter(raw, ("retention.ms", 0, "5000"), validate_only=True) == "none"
+        assert (await db.topic("t")).settings == {}
+        await alter(raw, ("retention.ms", 0, "5000"), ("cleanup.policy", 2, "compact"))
+        expected = {"retention_ms": 5000, "dedup_window_ms": 5000, "cleanup": 2}
+        assert (await db.topic("t")).settings == expected
+        await alter(raw, ("retention.ms", 1, None), ("cleanup.policy", 3, "delete"))
+        assert (await db.topic("t")).settings == {"dedup_window_ms": 5000, "cleanup": 1}
+
+
+async def test_a_replacement_resets_only_the_configs_that_kafka_has(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+        await alter(raw, ("segment.ms", 0, "1"), ("chronos.max.pending", 0, "9"))
+        await alter(raw, ("flush.ms", 0, "2"), api="alter_configs")
+        assert (await db.topic("t")).settings == {"max_pending": 9, "kafka.flush.ms": 2}
+
+
+async def test_invalid_changes_are_refused_even_in_a_dry_run(clock):
+    wrong = [("typo", 1, None), ("retention.ms", 2, "1"), ("min.insync.replicas", 0, "2")]
+    async with kafka_broker(clock) as (_, _, raw):
+        for config in wrong:
+            assert await alter(raw, config, validate_only=True) == "invalid_config"
+
+
+async def test_a_broker_describes_its_configs(clock):
+    async with kafka_broker(clock, kafka_partitions=4) as (_, _, raw):
+        resource = {"resource_type": 4, "configuration_keys": ["num.partitions"]}
+        [result] = (await raw.request("describe_configs", 4, resources=[resource])).results
+        assert [(config.value, config.read_only) for config in result.configs] == [("4", True)]
+
+
+async def test_partitions_cannot_be_added(clock):
+    async with kafka_broker(clock) as (_, _, raw):
+        topics = [{"name": "t", "count": count} for count in (1, 2)]
+        results = (await raw.request("create_partitions", 3, topics=topics)).results
+        assert [r.error_code.name for r in results] == ["invalid_partitions", "policy_violation"]
+
+
+async def test_only_native_consumers_prevent_the_deletion_of_a_topic(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+
+        async def delete():
+            return (await raw.request("delete_topics", 5, topic_names=["t"])).responses[0]
+
+        await Member(raw).commit(0)
+        await Member(raw).join()
+        async with db.consume("t", group="native"):
+            assert (await delete()).error_code is ErrorCode.policy_violation
+        assert (await delete()).error_code is ErrorCode.none
+
+
+async def test_every_replica_reports_its_size(clock):
+    async with kafka_cluster(clock) as nodes:
+        raw = await RawKafka.connect(nodes.any)
+        await trio.sleep(1)
+        wanted = [{"topic": "t", "partitions": [0, 1, 2]}]
+        [directory] = (await raw.request("describe_log_dirs", 4, topics=wanted)).results
+        assert [one.partition_size > 0 for one in directory.topics[0].partitions] == [True] * 3
+
+
+def test_any_group_id_has_a_name_of_its_own_that_leads_back_to_it():
+    short = ["g", ".", "..", "$Default", "a:b", "a/b", "a:_3A", "a:.esc._3A", "é\n%41", "a.esc.x"]
+    names = [group_name(group_id) for group_id in (*short, "x" * 250, "x" * 251, ":" * 99)]
+    assert all(map(is_name, names))
+    assert len(set(names)) == len(names)
+    assert list(map(group_id_of, names)) == short + names[len(short) :]
 
 
 async def test_any_node_creates_describes_and_deletes_a_topic(clock):

@@ -13,7 +13,13 @@ from tests.support.secured import ADMIN_TOKEN, GRANT_SETS, secured_broker, token
 APIS = {api.name: api for api in declare_apis().values()}
 BEFORE_LOGIN = {"api_versions", "sasl_handshake", "sasl_authenticate"}
 #: These reveal only addresses, issue a random id, or return a filtered list.
-ANY_USER = {"describe_cluster", "find_coordinator", "init_producer_id", "list_groups"}
+ANY_USER = {
+    "describe_cluster",
+    "find_coordinator",
+    "init_producer_id",
+    "list_groups",
+    "describe_log_dirs",
+}
 ALWAYS_REFUSED = {"consumer_group_heartbeat"}
 
 ANY_VERB = "publish consume read change administer describe operate"
@@ -21,6 +27,7 @@ ANY_VERB = "publish consume read change administer describe operate"
 TOPICS = {"topics": [{"name": "t", "topic": "t", "partitions": [{}], "partition_indexes": [0]}]}
 STRANGER = {"group_id": "g", "member_id": "stranger"}
 NEW_TOPIC = {"name": "new", "num_partitions": 1, "replication_factor": 1}
+CONFIGS = {"resources": [{"resource_type": 2, "resource_name": "t"}]}
 #: For each API: a version, a request, and the verbs that each suffice for it.
 REQUESTS = {
     "metadata": (12, TOPICS, ANY_VERB),
@@ -39,7 +46,11 @@ REQUESTS = {
     "delete_groups": (2, {"groups_names": ["idle"]}, "administer"),
     "create_topics": (7, {"topics": [NEW_TOPIC]}, "administer"),
     "delete_topics": (5, {"topic_names": ["new"]}, "administer"),
-    "describe_configs": (4, {"resources": [{"resource_type": 2, "resource_name": "t"}]}, ANY_VERB),
+    "describe_configs": (4, CONFIGS, ANY_VERB),
+    "alter_configs": (2, CONFIGS | {"validate_only": True}, "administer"),
+    "incremental_alter_configs": (1, CONFIGS, "administer"),
+    "create_partitions": (3, TOPICS, ANY_VERB),
+    "delete_records": (2, TOPICS, "administer"),
 }
 
 
@@ -105,3 +116,26 @@ async def test_a_user_cannot_join_a_group_that_consumes_other_topics(clock):
             joined = await outsider.join(**fields)
             assert joined.error_code is ErrorCode.group_authorization_failed
         assert await member.heartbeat() is ErrorCode.none
+
+
+async def test_a_prefix_grant_covers_group_ids_that_are_no_names(clock):
+    async with active_group(clock) as (_, user):
+        member = Member(await user("u", "consume:t/my_team-*"))
+        for group_id in ("my_team-a:b", "my_team-" + "x" * 300):
+            assert (await member.join(group_id=group_id, member_id="")).error_code is ErrorCode.none
+        refused = await member.join(group_id="my_team:a", member_id="")
+        assert refused.error_code is ErrorCode.group_authorization_failed
+
+
+async def test_first_use_and_log_sizes_follow_the_grants(clock):
+    async with active_group(clock) as (_, user):
+        raw = await user("u", "administer:mine", "publish:other")
+        topics = [{"name": name} for name in ("mine", "other", "hidden")]
+        reply = await raw.request("metadata", 12, topics=topics, allow_auto_topic_creation=True)
+        assert [topic.error_code.name for topic in reply.topics] == [
+            "none",
+            "unknown_topic_or_partition",
+            "topic_authorization_failed",
+        ]
+        [directory] = (await raw.request("describe_log_dirs", 4, topics=None)).results
+        assert [topic.name for topic in directory.topics] == ["mine"]

@@ -82,16 +82,6 @@ async def test_deleting_the_topic_ends_a_long_poll(autojump_clock):
             assert (await raw.fetch(wait_s=30)).error_code == ErrorCode.unknown_topic_or_partition
 
 
-async def test_offsets_are_listed_by_fire_time(autojump_clock):
-    async with kafka_broker(autojump_clock) as (node, _, raw):
-        now_ms = node.now_ms
-        await raw.produce(*(record(schedule_ts=now_ms + ms) for ms in (9000, 2000, 1000)))
-        await trio.sleep(3)
-        wanted = [{"timestamp": t} for t in (-2, -1, 0, now_ms + 2000, now_ms + 2500, 2**63 - 1)]
-        reply = await raw.request("list_offsets", 6, topics=[{"name": "t", "partitions": wanted}])
-        assert [one.offset for one in reply.topics[0].partitions] == [0, 2, 0, 1, -1, -1]
-
-
 async def test_an_isolated_leader_does_not_reset_a_consumer(autojump_clock):
     async with kafka_cluster(autojump_clock) as nodes:
         old = (await nodes.wait_for_leaders()).leaders[0]
@@ -103,3 +93,16 @@ async def test_an_isolated_leader_does_not_reset_a_consumer(autojump_clock):
         await trio.sleep(2)
         assert (await raw.fetch(1)).error_code == ErrorCode.not_leader_or_follower
         nodes.hosts.heal()
+
+
+async def test_a_long_key_reaches_kafka_and_native_consumers(autojump_clock):
+    async with kafka_broker(autojump_clock) as (_, db, raw):
+        keys = [b"k" * 65_535, b"short"]
+        assert not (await raw.produce(*(record(key=key) for key in keys))).error_code
+        assert [one.key for one in records_in((await raw.fetch()).records)] == keys
+        assert [event.key async for event in db.replay("t")] == keys
+        await db.update_topic("t", max_attempts=1)
+        async with db.consume("t", group="g") as events:
+            await (await anext(events)).nack()
+        await trio.sleep(1)
+        assert [event.key async for event in db.replay("t.dlq")] == keys[:1]

@@ -9,7 +9,9 @@ from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster
 
 async def test_every_version_describes_topics_and_the_advertised_address(autojump_clock):
     advertised = Address("broker.test", 19092)
-    async with kafka_broker(autojump_clock, kafka_advertise=advertised) as (_, _, raw):
+    async with kafka_broker(
+        autojump_clock, kafka_advertise=advertised, kafka_auto_create=False
+    ) as (_, _, raw):
         for version in range(13):
             names = [{"name": name} for name in ("t", "t", "unknown", "in valid")]
             reply = await raw.request("metadata", version, topics=names)
@@ -21,6 +23,26 @@ async def test_every_version_describes_topics_and_the_advertised_address(autojum
                 ErrorCode.unknown_topic_or_partition,
                 ErrorCode.invalid_topic_exception,
             ]
+
+
+async def test_a_topic_is_created_on_first_use_if_the_request_allows_it(autojump_clock):
+    async with kafka_broker(autojump_clock, kafka_partitions=3) as (_, db, raw):
+        topics = [{"name": name} for name in ("new", "in valid", "__consumer_offsets")]
+        for allow, count in ((False, 0), (True, 3)):
+            reply = await raw.request(
+                "metadata", 12, topics=topics, allow_auto_topic_creation=allow
+            )
+            assert [len(topic.partitions) for topic in reply.topics] == [count, 0, 0]
+        assert (await db.create_topic("new", 3)).settings == {"retention_ignores_offsets": 1}
+
+
+async def test_nodes_agree_on_a_topic_that_they_create_at_once(autojump_clock):
+    async with kafka_cluster(autojump_clock) as nodes:
+        raws = [await RawKafka.connect(node) for node in nodes.running]
+        sent = [await raw.send("metadata", 10, topics=[{"name": "new"}]) for raw in raws]
+        topics = [(await raw.receive(*one)).topics[0] for raw, one in zip(raws, sent, strict=True)]
+        assert len({topic.topic_id for topic in topics}) == 1
+        assert [len(topic.partitions[0].replica_nodes) for topic in topics] == [3, 3, 3]
 
 
 async def test_a_topic_id_does_not_outlive_its_topic(autojump_clock):

@@ -15,13 +15,17 @@ from chronosdb.node.api.operation import operation
 from chronosdb.node.api.producing import Sequenced, cancel_elsewhere, first_position
 from chronosdb.node.api.resources import on_session, on_topic
 from chronosdb.node.api.routes import Routes
+from chronosdb.node.api.time_search import TimeSearch
+from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.produce import ProducedBatch
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.runtime.future import Future
+from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects, Verb
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
+from chronosdb.wire.limits import MAX_KAFKA_KEY_BYTES
 
 
 class _Names(m.Message, frozen=True):
@@ -31,7 +35,8 @@ class _Names(m.Message, frozen=True):
 class _InPartition(m.Message, frozen=True):
     topic: m.Name
     partition: int
-    time_ms: int
+    time_ms: int | None
+    position: int
 
 
 class _Produce(m.Message, frozen=True):
@@ -72,9 +77,33 @@ class PositionOperations(BaseSession):
         return (await self._fired(topic, partition)).positions
 
     @operation(Action.DESCRIBE, on_topic, _InPartition)
-    async def position_at(self, topic: str, partition: int, time_ms: int) -> tuple[int, int] | None:
-        """Return the position and fire time of the first event that fired at or after a time."""
-        return await (await self._fired(topic, partition)).first_since(time_ms)
+    async def position_at(
+        self, topic: str, partition: int, time_ms: int | None, now_ms: int
+    ) -> tuple[int, int] | None:
+        """Find the first event with a Kafka timestamp from `time_ms` on, or else with the highest.
+
+        Return its position and timestamp. Events that have expired at `now_ms` do not count.
+        """
+        search = TimeSearch(await self._fired(topic, partition), now_ms)
+        return await (search.newest() if time_ms is None else search.first_since(time_ms))
+
+    @operation(Action.ADMINISTER, on_topic, _InPartition)
+    async def delete_fired(self, topic: str, partition: int, position: int) -> int:
+        """Delete the fired events before a position; return the partition's first position.
+
+        Raises:
+            Conflict: the topic is compacted, or a native group still needs one of the events.
+        """
+        require_level(self._backend.metadata.view, FeatureLevel.V2, "deleting records")
+        leader = await self._numbered(topic, partition)
+        await leader.trimmer.delete_before(min(position, leader.committer.end_position))
+        return leader.state.first_position
+
+    @operation(Action.DESCRIBE, on_session, _Names)
+    async def log_sizes(self) -> dict[tuple[str, int], int]:
+        """Return the bytes in this node's replicas of the visible topics, by topic and partition."""
+        sizes = self._broker.log_sizes()
+        return {key: nbytes for key, nbytes in sizes.items() if self._may_describe_topic(key[0])}
 
     @operation(Action.DESCRIBE, on_topic, _InPartition, _read_or_consume)
     async def open_fired(self, topic: str, partition: int, /) -> FiredLog:
@@ -95,7 +124,7 @@ class PositionOperations(BaseSession):
         count = effects.batch.count
         if not len(verbs) == verbs.count(Verb.PUBLISH) + verbs.count(Verb.CANCEL) == count:
             raise InvalidArgument("each event must be either published or cancelled")
-        effects.batch.check_limits()
+        effects.batch.check_limits(MAX_KAFKA_KEY_BYTES)
         self.policy.charge(count)
         leader = await self._numbered(topic, partition)
         partitions = self._broker.topic(topic).partitions

@@ -65,11 +65,24 @@ class TopicOperations(BaseSession):
         check = self._backend.schedules.check_max_delay
         return self._topic_reply(await self._broker.update_topic(name, settings, reset, check))
 
+    @operation(Action.ADMINISTER, on_named_topic, m.UpdateTopic, audited=False)
+    async def check_topic_update(
+        self, name: str, settings: dict[str, int], reset: list[str]
+    ) -> None:
+        """Check that a topic's settings would be valid after `update_topic`."""
+        self._broker.check_update(name, settings, reset, self._backend.schedules.check_max_delay)
+
     @operation(Action.ADMINISTER, on_named_topic, m.DeleteTopic)
     async def delete_topic(self, name: str) -> None:
         """Delete a topic that has no consumers, with its groups and events."""
         self._backend.webhooks.check_none(name)
         await self._backend.groups.delete_topic(name)
+
+    @operation(Action.ADMINISTER, on_named_topic, m.DeleteTopic)
+    async def delete_kafka_topic(self, name: str) -> None:
+        """Delete a topic as Kafka does: only native consumers prevent that."""
+        self._backend.webhooks.check_none(name)
+        await self._backend.groups.delete_topic(name, despite_kafka=True)
 
     def _topic_info(self, info: TopicInfo) -> m.TopicInfo:
         leaders = self._broker.leaders(info)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from chronosdb.node.frontends.kafka import (
+    config_admin,
     fetch,
     group_admin,
     group_offsets,
     groups,
+    log_admin,
     metadata,
     produce,
     topic_admin,
@@ -32,7 +34,7 @@ def declare_apis() -> dict[int, Api]:
         Api("produce", 0, 11, produce.produce),
         Api("init_producer_id", 0, 4, produce.init_producer_id),
         Api("fetch", 4, 17, fetch.fetch),
-        Api("list_offsets", 1, 6, fetch.list_offsets),
+        Api("list_offsets", 1, 7, fetch.list_offsets),
         Api("offset_for_leader_epoch", 2, 4, fetch.offset_for_leader_epoch),
         Api("find_coordinator", 0, 4, groups.find_coordinator),
         Api("join_group", 0, 9, groups.join_group),
@@ -49,7 +51,12 @@ def declare_apis() -> dict[int, Api]:
         Api("delete_groups", 0, 2, group_admin.delete_groups),
         Api("create_topics", 2, 7, topic_admin.create_topics),
         Api("delete_topics", 1, 6, topic_admin.delete_topics),
-        Api("describe_configs", 1, 4, topic_admin.describe_configs),
+        Api("create_partitions", 0, 3, topic_admin.create_partitions),
+        Api("describe_configs", 1, 4, config_admin.describe_configs),
+        Api("alter_configs", 0, 2, config_admin.alter_configs),
+        Api("incremental_alter_configs", 0, 1, config_admin.incremental_alter_configs),
+        Api("delete_records", 0, 2, log_admin.delete_records),
+        Api("describe_log_dirs", 1, 4, log_admin.describe_log_dirs),
     ]
     by_key = {API_KEYS[api.name]: api for api in apis}
     ranges = [

@@ -8,6 +8,7 @@ from typing import TypeAlias
 from uuid import UUID
 
 from chronosdb.node.api.service import Session
+from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.schema import Request, Response
 from chronosdb.node.runtime.environment import Environment
@@ -32,6 +33,7 @@ class Call:
     version: int
     client_id: str
     client_host: str
+    config: Config
     env: Environment
     state: ConnectionState
 

@@ -60,7 +60,7 @@ class Connection:
         self._host = stream.remote_host()
         self._scope = trio.CancelScope()
         self._login = Login(service, stream, self._scope.cancel)
-        self._dispatcher = Dispatcher(apis, self._login, self._host, env)
+        self._dispatcher = Dispatcher(apis, self._login, self._host, config, env)
         self._slots: deque[_Slot] = deque()
         self._progress = Signal()
         self._input, self._output = service.input, service.output

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Final
 
+from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.kafka.call import Api, Call, ConnectionState, Deferred
 from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.login import Login
@@ -20,10 +21,13 @@ _API_VERSIONS: Final = API_KEYS["api_versions"]
 class Dispatcher:
     """Handles the requests of one connection."""
 
-    def __init__(self, apis: Mapping[int, Api], login: Login, host: str, env: Environment) -> None:
+    def __init__(
+        self, apis: Mapping[int, Api], login: Login, host: str, config: Config, env: Environment
+    ) -> None:
         self._apis = apis
         self._login = login
         self._host = host
+        self._config = config
         self._env = env
         self._state = ConnectionState()
 
@@ -40,7 +44,7 @@ class Dispatcher:
         reader = Reader(frame)
         key, version, header = reader.unpack(INT16), reader.unpack(INT16), reader.take(4)
         client_id = reader.take(max(0, reader.unpack(INT16))).decode(errors="replace")
-        call = Call(login, version, client_id, self._host, self._env, self._state)
+        call = Call(login, version, client_id, self._host, self._config, self._env, self._state)
         api = self._apis.get(key)
         if login.session is None and (api is None or api.needs_login):
             await login.without_sasl()

@@ -11,7 +11,7 @@ from uuid import UUID
 
 import trio
 
-from chronosdb.node.api.fired_log import FiredLog, PositionRange
+from chronosdb.node.api.fired_log import FiredEvents, FiredLog, PositionRange
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
 from chronosdb.node.frontends.kafka.metadata import topic_uuid
@@ -28,7 +28,7 @@ _WAIT_MAX_S: Final = 60.0
 #: One response, while the node's output budget is tight.
 _TIGHT_BYTES: Final = 64 * 1024
 _TOPIC_IDS_SINCE: Final = 13
-_LATEST, _EARLIEST = -1, -2
+_LATEST, _EARLIEST, _MAX_TIMESTAMP = -1, -2, -3
 
 
 @dataclass(slots=True)
@@ -42,6 +42,8 @@ class _Cursor:
     room: int
     log: FiredLog | None = None
     batches: list[bytes] = field(default_factory=list)
+    #: The number of records in `batches`.
+    count: int = 0
     #: A batch without records, which moves the consumer past hidden events if no others follow.
     gap: bytes = b""
     error: ErrorCode | None = None
@@ -54,12 +56,14 @@ class _Cursor:
         if self.log is None or self.error is not None:
             return {"partition_index": index, "error_code": self.error, "high_watermark": -1}
         start, end, _ = self.log.positions
+        records = b"".join(self.batches)
+        self.log.count_fetched(self.count, len(records))
         return {
             "partition_index": index,
             "high_watermark": end,
             "last_stable_offset": end,
             "log_start_offset": start,
-            "records": b"".join(self.batches) or self.gap,
+            "records": records or self.gap,
         }
 
 
@@ -156,9 +160,9 @@ class _Poll:
         log = await self._call.session.open_fired(cursor.topic, cursor.wanted.partition)
         if cursor.topic_id is not None and cursor.topic_id != topic_uuid(log.topic):
             raise KafkaError(ErrorCode.unknown_topic_id)
-        start, end, epoch = log.positions
+        _, end, epoch = log.positions
         _check_epoch(cursor.wanted, epoch)
-        if not start <= cursor.position <= end:
+        if not log.lowest <= cursor.position <= end:
             raise KafkaError(ErrorCode.offset_out_of_range)
         cursor.log = log
         return log
@@ -170,15 +174,25 @@ class _Poll:
             self._is_final = True
             return
         with await self._output.turn(urgent=True):
-            await self._read_batch(cursor, log, self._room(cursor))
+            await self._read_batches(cursor, log)
             self._share.resize(self._nbytes)
 
     def _room(self, cursor: _Cursor) -> int:
         most = min(self._max_bytes, _TIGHT_BYTES) if self._output.is_tight else self._max_bytes
         return min(cursor.room, most - self._nbytes, _READ_BYTES)
 
-    async def _read_batch(self, cursor: _Cursor, log: FiredLog, room: int) -> None:
+    async def _read_batches(self, cursor: _Cursor, log: FiredLog) -> None:
+        room = self._room(cursor)
         events = await log.read(cursor.position, max(1, room), self._call.env.clock.now_ms())
+        for number, part in enumerate(events.by_fire_time(), 1):
+            if not await self._add_batch(cursor, part, room):
+                return
+            room = self._room(cursor)
+            if number % 32 == 0:
+                await trio.lowlevel.checkpoint()
+
+    async def _add_batch(self, cursor: _Cursor, events: FiredEvents, room: int) -> bool:
+        """Encode events as one batch; return whether all of them fit."""
         encoder = RecordEncoder(events, room)
         for _ in encoder.steps():
             await trio.lowlevel.checkpoint()
@@ -187,24 +201,28 @@ class _Poll:
             cursor.gap = batch
         elif len(batch) <= room or not self._nbytes:  # The first record may exceed any limit.
             cursor.batches.append(batch)
+            cursor.count += encoder.count
             cursor.room -= len(batch)
             self._nbytes += len(batch)
         else:
             self._is_final = True
-            return
+            return False
         cursor.position += encoder.positions
+        return encoder.positions == events.size
 
 
 async def list_offsets(call: Call, request: Request) -> Response:
-    """Return each partition's first offset, its end, or the first offset that fired since a time."""
+    """Return each partition's first offset, its end, or an offset found by timestamp."""
 
     async def find(topic: str, wanted: Request, positions: PositionRange) -> Response:
         start, end, epoch = positions
         if wanted.timestamp in {_LATEST, _EARLIEST}:
             return {"offset": end if wanted.timestamp == _LATEST else start, "leader_epoch": epoch}
-        if wanted.timestamp < 0:
+        if wanted.timestamp < _MAX_TIMESTAMP:
             raise KafkaError(ErrorCode.unsupported_version)
-        found = await call.session.position_at(topic, wanted.partition_index, wanted.timestamp)
+        time_ms = None if wanted.timestamp == _MAX_TIMESTAMP else wanted.timestamp
+        now_ms = call.env.clock.now_ms()
+        found = await call.session.position_at(topic, wanted.partition_index, time_ms, now_ms)
         return {} if found is None else {"offset": found[0], "timestamp": found[1]}
 
     return await _each_partition(call, request, "name", "partition_index", find)

@@ -9,7 +9,8 @@ import trio
 
 from chronosdb.node.api.kafka_values import Description, State
 from chronosdb.node.frontends.kafka.call import Call
-from chronosdb.node.frontends.kafka.group_errors import group_code, group_name
+from chronosdb.node.frontends.kafka.group_errors import group_code
+from chronosdb.node.frontends.kafka.names import group_id_of, group_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
 from chronosdb.wire.errors import ChronosError, NotFound
 
@@ -53,7 +54,7 @@ async def _for_each(
 
 def _summary(group: Description) -> Response:
     return {
-        "group_id": group.name,
+        "group_id": group_id_of(group.name),
         "group_state": group.state,
         "group_type": "classic",
         "protocol_type": group.protocol_type,

@@ -10,8 +10,9 @@ import trio
 
 from chronosdb.node.api.kafka_values import OFFSET_METADATA_CHARS_MAX, Offset
 from chronosdb.node.frontends.kafka.call import Call
-from chronosdb.node.frontends.kafka.group_errors import group_code, group_name, is_name
+from chronosdb.node.frontends.kafka.group_errors import group_code
 from chronosdb.node.frontends.kafka.groups import caller_of
+from chronosdb.node.frontends.kafka.names import group_name, is_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC

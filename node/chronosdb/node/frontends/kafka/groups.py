@@ -11,7 +11,8 @@ from chronosdb.node.api.routes import Routes
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.consumer_protocol import assigned_partitions, subscribed_topics
 from chronosdb.node.frontends.kafka.errors import KafkaError
-from chronosdb.node.frontends.kafka.group_errors import group_code, group_name
+from chronosdb.node.frontends.kafka.group_errors import group_code
+from chronosdb.node.frontends.kafka.names import group_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 
@@ -54,7 +55,7 @@ async def _coordinator(call: Call, routes: Routes, key_type: int, key: str) -> R
     if (endpoint := routes.nodes.get(node)) is None:
         raise KafkaError(
             ErrorCode.coordinator_not_available,
-            f"node {node} coordinates group {key}, but is unreachable or lacks --kafka-listen",
+            f"node {node} coordinates the group, but is unreachable or lacks --kafka-listen",
         )
     return {"node_id": endpoint.number, "host": endpoint.host, "port": endpoint.port}
 

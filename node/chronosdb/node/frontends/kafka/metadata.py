@@ -7,6 +7,7 @@ from uuid import UUID
 from chronosdb.node.api.routes import Routes, node_number
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import code_of
+from chronosdb.node.frontends.kafka.first_use import create_missing
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
 from chronosdb.raft import TopicInfo
 from chronosdb.wire.errors import ChronosError, InvalidArgument
@@ -18,7 +19,7 @@ def topic_uuid(topic: TopicInfo) -> UUID:
 
 
 async def metadata(call: Call, request: Request) -> Response:
-    """Describe the brokers and the requested topics. Unknown topics are not created."""
+    """Describe the brokers and the requested topics, which may be created for the occasion."""
     if request.topics is None or (call.version == 0 and not request.topics):
         routes = await call.session.describe_routes(None)
         return _cluster(routes) | {"topics": [_topic(routes, info) for info in routes.topics]}
@@ -26,10 +27,17 @@ async def metadata(call: Call, request: Request) -> Response:
     names = list(dict.fromkeys(one.name for one in request.topics if one.name))
     ids = dict.fromkeys(getattr(one, "topic_id", None) for one in request.topics if not one.name)
     routes = await call.session.describe_routes(None if ids else names)
+    codes: dict[str, ErrorCode] = {}
+    if call.config.kafka_auto_create and getattr(request, "allow_auto_topic_creation", True):
+        known = {info.name for info in routes.topics}
+        if codes := await create_missing(call, [name for name in names if name not in known]):
+            routes = await call.session.describe_routes(None if ids else names)
     by_name = {info.name: info for info in routes.topics}
     by_id = {topic_uuid(info): info for info in routes.topics}
     topics = [
-        _topic(routes, by_name[name]) if name in by_name else await _missing(call, name)
+        _topic(routes, by_name[name])
+        if name in by_name
+        else {"name": name, "error_code": codes.get(name) or await _why_missing(call, name)}
         for name in names
     ]
     for uuid in ids:
@@ -74,13 +82,12 @@ def _topic(routes: Routes, info: TopicInfo) -> Response:
     return {"name": info.name, "topic_id": topic_uuid(info), "partitions": partitions}
 
 
-async def _missing(call: Call, name: str) -> Response:
-    """Report why a topic is not listed, without revealing whether a forbidden topic exists."""
-    code = ErrorCode.leader_not_available  # The topic was created during this request.
+async def _why_missing(call: Call, name: str) -> ErrorCode:
+    """Tell why a topic is not listed, without revealing whether a forbidden topic exists."""
     try:
         await call.session.describe_topic(name)
     except InvalidArgument:
-        code = ErrorCode.invalid_topic_exception
+        return ErrorCode.invalid_topic_exception
     except ChronosError as error:
-        code = code_of(error)
-    return {"name": name, "error_code": code}
+        return code_of(error)
+    return ErrorCode.leader_not_available  # The topic was created during this request.

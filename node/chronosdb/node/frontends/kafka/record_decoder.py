@@ -36,7 +36,7 @@ from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.limits import (
     MAX_BATCH_EVENTS,
-    MAX_KEY_BYTES,
+    MAX_KAFKA_KEY_BYTES,
     MAX_MESSAGE_ID_BYTES,
     MAX_META_BYTES,
     MAX_PAYLOAD_BYTES,
@@ -192,7 +192,7 @@ class RecordDecoder:
 
     def events(self) -> bytes:
         """Return the decoded records as an encoded event batch, or raise KafkaError."""
-        _check_size("key", max(map(len, self._keys)), MAX_KEY_BYTES)
+        _check_size("key", max(map(len, self._keys)), MAX_KAFKA_KEY_BYTES)
         _check_size("value", max(map(len, self._values)), MAX_PAYLOAD_BYTES)
         return encode_columns(
             ids=self._ids,

@@ -41,6 +41,7 @@ from chronosdb.node.frontends.kafka.record_format import (
 from chronosdb.wal.crc import crc32c
 from chronosdb.wire import EventBatch
 from chronosdb.wire.errors import ProtocolError
+from chronosdb.wire.kafka_headers import is_timestamp
 from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.unreadable import UNREADABLE
 
@@ -49,6 +50,8 @@ _STEP_BYTES: Final = 256 * 1024
 _STEP_RECORDS: Final = 1024
 #: Fewer events do not repay the setup of array operations.
 _UNIFORM_MIN: Final = 32
+#: The attribute of a batch whose highest timestamp is that of all its records.
+_LOG_APPEND_TIME: Final = 0x08
 
 #: One field of each record in a step. A single `bytes` stands for the same value in all of them.
 _Column: TypeAlias = bytes | Iterable[bytes]
@@ -112,7 +115,8 @@ class _Columns:
 class RecordEncoder:
     """Encodes as many events as fit into a batch of `limit` bytes, and at least one.
 
-    Hidden events leave gaps in the offsets, as compaction does in Kafka.
+    Hidden events leave gaps in the offsets, as compaction does in Kafka. The events must be one
+    part of `FiredEvents.by_fire_time`.
     """
 
     def __init__(self, events: FiredEvents, limit: int) -> None:
@@ -122,7 +126,7 @@ class RecordEncoder:
         self._pieces: list[bytes] = []
         self._timestamps: list[int] = []
         #: The number of positions that the batch covers.
-        self.positions = len(events.due_ms) if events.span is None else events.span
+        self.positions = events.size
 
     @property
     def count(self) -> int:
@@ -153,6 +157,8 @@ class RecordEncoder:
         """Return the batch. It names no leader epoch, because offsets never change."""
         times = self._timestamps or [-1]
         header = BatchHeader(0, self.positions - 1, times[0], max(times), -1, -1, -1, self.count)
+        if fired := self._events.fire_times:
+            header = header._replace(attributes=_LOG_APPEND_TIME, max_timestamp=fired[0][1])
         body = b"".join([HEADER.pack(*header), *self._pieces])
         length = PREFIX.size - UNCOUNTED_BYTES + len(body)
         return PREFIX.pack(self._events.start, length, -1, MAGIC, crc32c(body)) + body
@@ -207,7 +213,7 @@ class RecordEncoder:
         times = [meta.pop(TIMESTAMP, None) for meta in metas]
         if set(map(type, times)) != {int} or min(times) < -1 or max(times) > MAX_TIME_MS:
             for i, message_id in enumerate(columns.ids()):
-                if type(times[i]) is not int or not -1 <= times[i] <= MAX_TIME_MS:
+                if not is_timestamp(times[i]):
                     times[i] = max(0, self._events.due_ms[columns.indices[i]])
                     metas[i][EVENT_ID] = message_id
         return times

@@ -24,24 +24,24 @@ class KafkaServer:
         self._config = config
         self._env = env
         self._apis = declare_apis()
-        self._connections = 0
+        self.connections = 0
 
     async def run(self, listeners: Listeners) -> None:
         """Serve clients until cancelled."""
         await trio.serve_listeners(self._serve, list(listeners))
 
     async def _serve(self, stream: Stream) -> None:
-        if self._connections >= self._config.max_connections or stream.uses_reserved_descriptor():
+        if self.connections >= self._config.max_connections or stream.uses_reserved_descriptor():
             logger.warning(
                 "refused a Kafka connection with %d open; raise max_connections or ulimit -n",
-                self._connections,
+                self.connections,
             )
             return
-        self._connections += 1
+        self.connections += 1
         try:
             await Connection(stream, self._service, self._apis, self._config, self._env).run()
         except Exception:
             # A bug that affects one connection must not stop the node.
             logger.exception("closing a Kafka connection after an unexpected error")
         finally:
-            self._connections -= 1
+            self.connections -= 1

@@ -1,4 +1,4 @@
-"""CreateTopics, DeleteTopics and DescribeConfigs. Any node accepts them."""
+"""CreateTopics, DeleteTopics and CreatePartitions. Any node accepts them."""
 
 from __future__ import annotations
 
@@ -9,32 +9,30 @@ import trio
 
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
-from chronosdb.node.frontends.kafka.group_errors import is_name
 from chronosdb.node.frontends.kafka.metadata import topic_uuid
+from chronosdb.node.frontends.kafka.names import topic_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
-from chronosdb.node.frontends.kafka.topic_configs import to_configs, to_settings
+from chronosdb.node.frontends.kafka.topic_configs import TopicConfigs
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument
 from chronosdb.wire.limits import MAX_PARTITIONS_PER_TOPIC
-from chronosdb.wire.text import quoted
 
 #: A partition count or replication factor that leaves the choice to the broker.
 _DEFAULT: Final = -1
-_TOPIC_RESOURCE, _BROKER_RESOURCE = 2, 4
 
 
 async def create_topics(call: Call, request: Request) -> Response:
     """Create topics, or only validate them."""
     topics = [
-        await _outcome(_create(call, topic, dry_run=request.validate_only)) | {"name": topic.name}
+        await outcome(_create(call, topic, dry_run=request.validate_only)) | {"name": topic.name}
         for topic in request.topics
     ]
     return {"topics": topics}
 
 
 async def _create(call: Call, topic: Request, *, dry_run: bool) -> Response:
-    session, name, partitions = call.session, _topic_name(topic.name), _partition_count(topic)
+    session, name, partitions = call.session, topic_name(topic.name), _partition_count(call, topic)
     configs = {config.name: config.value for config in topic.configs}
-    settings = to_settings(configs, await session.default_topic_settings())
+    settings = (await TopicConfigs.of(call)).new_settings(configs)
     if topic.replication_factor != _DEFAULT:
         settings["replication"] = topic.replication_factor
     exists = KafkaError(ErrorCode.topic_already_exists, f"Topic '{name}' already exists.")
@@ -53,17 +51,19 @@ async def _create(call: Call, topic: Request, *, dry_run: bool) -> Response:
         "topic_id": topic_uuid(created[0]) if created else None,
         "num_partitions": partitions,
         "replication_factor": replication,
-        "configs": to_configs(settings, await session.default_topic_settings(replication)),
+        "configs": (await TopicConfigs.of(call, replication)).describe(settings),
     }
 
 
-def _partition_count(topic: Request) -> int:
+def _partition_count(call: Call, topic: Request) -> int:
     if topic.assignments:
         raise KafkaError(
             ErrorCode.invalid_replica_assignment,
             "ChronosDB places replicas itself: give a partition count and a replication factor",
         )
-    count: int = 1 if topic.num_partitions == _DEFAULT else topic.num_partitions
+    count: int = (
+        call.config.kafka_partitions if topic.num_partitions == _DEFAULT else topic.num_partitions
+    )
     if not 1 <= count <= MAX_PARTITIONS_PER_TOPIC:
         message = f"a topic has 1 to {MAX_PARTITIONS_PER_TOPIC} partitions, not {count}"
         raise KafkaError(ErrorCode.invalid_partitions, message)
@@ -78,46 +78,33 @@ async def delete_topics(call: Call, request: Request) -> Response:
         routes = await call.session.describe_routes(None)
         names = {topic_uuid(info): info.name for info in routes.topics}
         topics = [vars(t) | {"name": t.name or names.get(t.topic_id)} for t in request.topics]
-    return {"responses": [t | await _outcome(_delete(call, t["name"])) for t in topics]}
+    return {"responses": [t | await outcome(_delete(call, t["name"])) for t in topics]}
 
 
 async def _delete(call: Call, name: str | None) -> Response:
     if name is None:
         raise KafkaError(ErrorCode.unknown_topic_id, "there is no topic with this id")
     try:
-        await call.session.delete_topic(_topic_name(name))
+        await call.session.delete_kafka_topic(topic_name(name))
     except Conflict as error:
         raise KafkaError(ErrorCode.policy_violation, error.message) from None
     return {}
 
 
-async def describe_configs(call: Call, request: Request) -> Response:
-    """Describe the configs of topics. Brokers have none."""
-    resources = {(one.resource_type, one.resource_name): one for one in request.resources}
-    return {"results": [vars(r) | await _outcome(_configs(call, r)) for r in resources.values()]}
+async def create_partitions(call: Call, request: Request) -> Response:
+    """Refuse to add partitions, which would move keys and ids away from their pending events."""
+    return {"results": [{"name": t.name} | await outcome(_grow(call, t)) for t in request.topics]}
 
 
-async def _configs(call: Call, resource: Request) -> Response:
-    if resource.resource_type == _BROKER_RESOURCE:
-        return {}
-    if resource.resource_type != _TOPIC_RESOURCE:
-        raise InvalidArgument("in ChronosDB, only topics have configs")
-    name = _topic_name(resource.resource_name)
-    await call.session.describe_routes([name])  # Waits for a topic that another node just created.
-    own = (await call.session.describe_topic(name)).topic.settings
-    configs = to_configs(own, await call.session.default_topic_settings(own.get("replication", 1)))
-    keys = resource.configuration_keys
-    return {"configs": [config for config in configs if not keys or config["name"] in keys]}
+async def _grow(call: Call, topic: Request) -> Response:
+    count = (await call.session.describe_topic(topic_name(topic.name))).topic.partitions
+    code = ErrorCode.policy_violation if topic.count > count else ErrorCode.invalid_partitions
+    raise KafkaError(
+        code, f"the topic has {count} partitions, which ChronosDB cannot change: create a new topic"
+    )
 
 
-def _topic_name(name: str) -> str:
-    if not is_name(name):
-        message = f"invalid topic name {quoted(name)}: use only A-Z a-z 0-9 . _ -"
-        raise KafkaError(ErrorCode.invalid_topic_exception, message)
-    return name
-
-
-async def _outcome(work: Awaitable[Response]) -> Response:
+async def outcome(work: Awaitable[Response]) -> Response:
     """Return the result for one topic of a request, or its error."""
     try:
         result = await work

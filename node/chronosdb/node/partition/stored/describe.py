@@ -79,6 +79,8 @@ def _describe_outcome(record: Record) -> dict[str, Any] | None:
             rows = zip(body.rows.positions.tolist(), body.rows.offsets.tolist(), strict=True)
             events = [{"position": position, "offset": offset} for position, offset in rows]
             return {"kind": "keep", "start": body.start, "stop": body.stop, "events": events}
+        case Kind.START:
+            return {"kind": "start", "position": records.read_log_start(record)}
         case Kind.ERASE:
             erasure = records.read_erasure(record)
             offsets = memoryview(erasure.offsets).cast("q").tolist()

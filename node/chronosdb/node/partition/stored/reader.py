@@ -58,6 +58,8 @@ class Fired(NamedTuple):
 
     due: Due
     start: int
+    #: When they fired; 0 for the events that a compaction has kept.
+    fired_ms: int = 0
 
     @property
     def stop(self) -> int:
@@ -284,6 +286,10 @@ class EventReader:
                 raise
         return joined(parts)
 
+    def fire_times(self, start: int, stop: int) -> list[tuple[int, int]]:
+        """List each position in a range at which the fire time changes, with that time."""
+        return fire_times(self._fire, start, stop) or []
+
     def _fire(self, position: int) -> Fired:
         last = self._fired
         if last is None or not last.start <= position < last.stop:
@@ -402,12 +408,26 @@ def _dues(find: Callable[[int], Fired | None], runs: Iterable[Run]) -> Iterator[
             position = fired.stop
 
 
+def fire_times(
+    find: Callable[[int], Fired | None], start: int, stop: int
+) -> list[tuple[int, int]] | None:
+    """List each position in a range at which the fire time changes, with that time; None on a miss."""
+    times: list[tuple[int, int]] = []
+    while start < stop:
+        if (fired := find(start)) is None:
+            return None
+        if not times or times[-1][1] != fired.fired_ms:
+            times.append((start, fired.fired_ms))
+        start = fired.stop
+    return times
+
+
 def decode(record: Record) -> Stored | Fired:
     """Decode a log record that stores new events (PUBLISH) or marks events as due (FIRE)."""
     if record.offsets:
         return Stored(records.read_batch(record), record.offset, record.ts_ms)
     assert record.kind == Kind.FIRE, f"a record of kind {record.kind} holds no events"
-    return Fired(records.read_due(record), record.position)
+    return Fired(records.read_due(record), record.position, record.ts_ms)
 
 
 def first_since(log: Log, ms: int) -> Record | None:

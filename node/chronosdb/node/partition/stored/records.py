@@ -24,6 +24,7 @@ WITHDRAW 18   i64 (start, stop) position pairs: no group receives them, present 
 FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error, worker]
 ERASE    22   msgpack [i64 offsets, LSNs of failures, key digest], see `Erasure`
 KEEP     23   the positions that a compaction kept, see keep.py
+START    24   i64 position: the fired events before it are deleted
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -79,6 +80,7 @@ class Kind(IntEnum):
     FAILURE = 19
     ERASE = 22
     KEEP = 23
+    START = 24
     SEAL = SEAL_KIND
 
 
@@ -279,6 +281,11 @@ def seal(ts_ms: int, epoch: int) -> Draft:
     return Draft(kind=Kind.SEAL, ts_ms=ts_ms, body=(), epoch=epoch)
 
 
+def log_start(position: int, ts_ms: int, epoch: int) -> Draft:
+    """Build a START record."""
+    return Draft(kind=Kind.START, ts_ms=ts_ms, body=(position.to_bytes(8, "little"),), epoch=epoch)
+
+
 def receipt(token: bytes, result: int, ts_ms: int, epoch: int) -> Draft:
     """Build a RECEIPT record."""
     return _draft(Kind.RECEIPT, Receipt(token, result), ts_ms, epoch)
@@ -354,6 +361,11 @@ def read_batch(record: Record) -> EventBatch:
 def read_receipt(record: Record) -> Receipt:
     """Decode a RECEIPT record."""
     return _decode_receipt(record.body)
+
+
+def read_log_start(record: Record) -> int:
+    """Decode a START record."""
+    return int.from_bytes(record.body, "little")
 
 
 def read_erasure(record: Record) -> Erasure:

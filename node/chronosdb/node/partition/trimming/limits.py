@@ -19,6 +19,8 @@ class RetentionLimits:
     compacts: bool = False
     #: The age at which compaction drops a tombstone.
     tombstone_ms: int = 24 * 3_600_000
+    #: Whether events go regardless of the offsets that Kafka groups have committed.
+    ignores_offsets: bool = False
 
     def __bool__(self) -> bool:
         return bool(self.ms or self.nbytes or self.compacts)

@@ -6,7 +6,7 @@ in the log.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 
 import numpy as np
 
@@ -15,7 +15,6 @@ from chronosdb.node.partition.stored.carry import Bools, Load
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.erased import rows_among
 from chronosdb.node.partition.stored.keep import Keep
-from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
@@ -77,7 +76,15 @@ class GroupsProposal:
     acks = Acks.QUORUM
     nbytes = _OVERHEAD
 
-    def __init__(self, cut: Point, window_ms: int, nbytes_max: int, outcome: Outcome) -> None:
+    def __init__(
+        self,
+        cut: Point,
+        settled: Callable[[], int],
+        window_ms: int,
+        nbytes_max: int,
+        outcome: Outcome,
+    ) -> None:
+        self._settled = settled
         self._cut = cut
         self._window_ms = window_ms
         self._nbytes_max = nbytes_max
@@ -92,7 +99,7 @@ class GroupsProposal:
         state = staging.state
         # Use the new record's timestamp: no later record can be older.
         window = state.window_at(max(staging.now_ms, state.applied_ms), self._window_ms)
-        if window.lsn < self._cut.lsn or settled(state) < self._cut.position:
+        if window.lsn < self._cut.lsn or self._settled() < self._cut.position:
             raise Conflict("a consumer group or the dedup window still needs the segments")
         snapshots = [group.snapshot(name) for name, group in state.groups.items()]
         draft = records.groups(snapshots, staging.now_ms, staging.epoch)
@@ -132,6 +139,16 @@ def keep(body: Keep, outcome: Outcome) -> WriteProposal:
     return WriteProposal(draft, outcome, nbytes, sheddable=True, exclusive=True)
 
 
+def log_start(position: int, check: Callable[[], None], outcome: Outcome) -> WriteProposal:
+    """Build a write request that deletes the fired events before `position`, unless `check` raises."""
+
+    def draft(staging: Staging) -> Draft:
+        check()
+        return records.log_start(position, staging.now_ms, staging.epoch)
+
+    return WriteProposal(draft, outcome, _OVERHEAD, exclusive=True)
+
+
 def seal(outcome: Outcome) -> WriteProposal:
     """Build a write request that begins a new segment, on every replica."""
 
@@ -144,11 +161,3 @@ def seal(outcome: Outcome) -> WriteProposal:
 def _among(members: PendingSet, offsets: Int64s) -> Bools:
     mask = members.filter(offsets)
     return np.ones(len(offsets), np.bool_) if mask is None else mask
-
-
-def settled(state: PartitionState) -> int:
-    """Return how far the slowest consumer group has got, as an index in delivery order.
-
-    Every group is done with all earlier events.
-    """
-    return min((group.cursor.low for group in state.groups.values()), default=2**63 - 1)

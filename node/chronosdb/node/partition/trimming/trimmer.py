@@ -34,9 +34,9 @@ from chronosdb.node.partition.trimming.rewrite import (
     CarryProposal,
     GroupsProposal,
     keep,
+    log_start,
     rewrite_received,
     seal,
-    settled,
 )
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
@@ -76,6 +76,7 @@ def may_delete(
     position: int,
     carried_bytes: int = 0,
     old_lsn: int = 0,
+    deleted_below: int = 0,
 ) -> Sequence[SegmentInfo]:
     """Return the oldest segments that exceed the retention limits and are no longer needed.
 
@@ -84,7 +85,7 @@ def may_delete(
 
     `carried_bytes` is the size of the pending events copied out of expired segments. It does not
     count towards the size limit. Records below `old_lsn` count as too old whatever their
-    timestamps.
+    timestamps, and so do the positions below `deleted_below`.
     """
     total = segments[-1].end.lsn - segments[0].start.lsn - carried_bytes
     for count, segment in enumerate(segments[:-1]):
@@ -93,7 +94,8 @@ def may_delete(
         )
         is_over_size = limits.nbytes and total > limits.nbytes
         is_needed = segment.end.lsn > window_lsn or segment.end.position > position
-        if is_needed or not (is_old or is_over_size or limits.compacts):
+        is_deleted = segment.start.position < deleted_below >= segment.end.position
+        if is_needed or not (is_old or is_deleted or is_over_size or limits.compacts):
             return segments[:count]
         total -= segment.nbytes
     return segments[:-1]
@@ -137,6 +139,8 @@ class LogTrimmer:
         self._restated_lsn = 0
         #: When the last pass began; None if there was none under the present settings.
         self.checked_ms: int | None = None
+        #: Tells whether a group's cursor is the offset of Kafka consumers.
+        self.is_kafka_group: Callable[[str], bool] = lambda _name: False
         #: Held during a pass, to keep the log open.
         self.passing = trio.Lock()
 
@@ -167,7 +171,8 @@ class LogTrimmer:
                 with suppress(Overloaded, CorruptRecord):  # Older segments can go regardless.
                     if upgraded and not self._stopping and await self._must_seal(now_ms):
                         await self._write(seal)
-                is_limited = self.limits and not self._stopping
+                has_deleted = self._state.deleted_below > self._state.trimmed_position
+                is_limited = (self.limits or has_deleted) and not self._stopping
                 deletable = await patiently(self._deletable, now_ms) if is_limited else ()
                 if self.limits.compacts:
                     if compaction.is_due(self._state.kept, deletable, self.limits, now_ms):
@@ -185,13 +190,30 @@ class LogTrimmer:
                         error,
                     )
 
+    async def delete_before(self, position: int) -> None:
+        """Make `position` the first one, durably. Later passes delete the segments before it.
+
+        The record follows the firings that it deletes, so only a compaction has to restate it.
+
+        Raises:
+            Conflict: the partition is compacted, or a native group still needs an earlier event.
+        """
+
+        def check() -> None:
+            if self.limits.compacts or self._state.kept:
+                raise Conflict(f"partition {self._name} is compacted: delete keys with tombstones")
+            for name, low in self._cursors().items():
+                if low < position and not self.is_kafka_group(name):
+                    raise Conflict(f"group {name!r} still needs events of partition {self._name}")
+
+        if position > self._state.first_position:
+            await self._write(partial(log_start, position, check))
+
     def pinned_bytes(self, now_ms: int) -> dict[str, int]:
         """Return how many bytes of expired segments each consumer group keeps from deletion."""
         if self._stopping or not self.limits:
             return {}
-        cursors = {name: group.cursor.low for name, group in self._state.groups.items()}
-        if self.limits.required_group is not None:
-            cursors.setdefault(self.limits.required_group, -1)
+        cursors = self._cursors()
         newest = self._log.segments()[-1].start.position
         if min(cursors.values(), default=newest) >= newest:
             return {}
@@ -220,6 +242,22 @@ class LogTrimmer:
             return max(0, cut_lsn - self._window_lsn(now_ms))
         except (CorruptRecord, OutOfFiles):
             return 0
+
+    def _cursors(self) -> dict[str, int]:
+        """Return the first position that each group keeps from deletion; -1 for a missing one."""
+        state, limits = self._state, self.limits
+        cursors = {
+            name: max(group.cursor.low, state.deleted_below)
+            for name, group in state.groups.items()
+            if not (limits.ignores_offsets and self.is_kafka_group(name))
+        }
+        if limits.required_group is not None:
+            cursors.setdefault(limits.required_group, -1)
+        return cursors
+
+    def _settled(self) -> int:
+        """Return the position before which no group needs an event."""
+        return min(self._cursors().values(), default=2**63 - 1)
 
     async def _must_seal(self, now_ms: int) -> bool:
         last, limits = self._log.segments()[-1], self.limits
@@ -254,7 +292,7 @@ class LogTrimmer:
         if required_group is not None and required_group not in self._state.groups:
             return ()
         self._committer.observe_time()
-        expired = self._expired(now_ms, settled(self._state))
+        expired = self._expired(now_ms, self._settled())
         unrelayed = self._state.outbox.oldest
         return [one for one in expired if unrelayed is None or one.end.lsn < unrelayed.end_lsn]
 
@@ -274,6 +312,7 @@ class LogTrimmer:
             position=position,
             carried_bytes=self._carried_bytes(segments[0].start.lsn),
             old_lsn=self._state.age.older_than(self.limits.ms).lsn,
+            deleted_below=self._state.deleted_below,
         )
 
     def _carried_bytes(self, start_lsn: int) -> int:
@@ -298,7 +337,9 @@ class LogTrimmer:
         carried = await self._carry_and_keep(prefix, cut, now_ms)
         await self._rewrite_received()
         self._check_settings()
-        await self._write(partial(GroupsProposal, cut, self._window_ms, self._record_bytes))
+        await self._write(
+            partial(GroupsProposal, cut, self._settled, self._window_ms, self._record_bytes)
+        )
         while self._committer.has_space() and not self._stopping:
             reached = self._state.dedup_expired_lsn
             await self._committer.save_views()
@@ -330,6 +371,8 @@ class LogTrimmer:
         count, nbytes = await self._carry(prefix)
         self._check_settings()
         if survivors is not None:
+            if state.deleted_below:  # Survivors outlive their FIRE records.
+                await self._write(partial(log_start, state.deleted_below, self._check_running))
             for body in survivors.records(nbytes, self._record_bytes):
                 await self._write(partial(keep, body))
         elif state.kept:

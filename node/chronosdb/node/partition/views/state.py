@@ -78,6 +78,7 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     durable_lsn: int = 0
     #: See `Outcomes.known_from`. None in a checkpoint of 0.2.0 or earlier.
     outcomes_from: int | None = None
+    deleted_below: int = 0
 
 
 _decode_meta: Final = msgspec.msgpack.Decoder(_Meta).decode
@@ -185,11 +186,13 @@ class PartitionState:
         self._window_ms: int | None = None
         #: The FIRE records of lower positions are deleted, or may be at any time. It never decreases.
         self.trimmed_position = log.segments()[0].start.position
+        #: The position in the last START record. Lower ones may still be in the log.
+        self.deleted_below = 0
 
     @property
     def first_position(self) -> int:
         """The earliest position at which a group can start."""
-        return self.kept.first if self.kept else self.trimmed_position
+        return max(self.kept.first if self.kept else self.trimmed_position, self.deleted_below)
 
     def apply(
         self,
@@ -282,6 +285,8 @@ class PartitionState:
                 self.outcomes.withdraw(record)
             case Kind.FAILURE:
                 self.outcomes.fail(record, self.trimmed_position)
+            case Kind.START:
+                self.deleted_below = max(self.deleted_below, records.read_log_start(record))
             case Kind.EPOCH | Kind.SEAL:
                 pass
             case _:
@@ -444,6 +449,7 @@ class PartitionState:
             list(self.epochs.epoch_starts),
             min(self.applied_lsn, self._log.flushed_lsn),
             self.outcomes.known_from,
+            self.deleted_below,
         )
         first = self._log.segments()[0].start.position
         counts, spent = self.timers.counts.begin_checkpoint(self.applied_lsn, self.timers.pending)
@@ -520,6 +526,7 @@ class PartitionState:
         self.moved_lsn = meta.applied_lsn
         self.epoch = meta.epoch
         self.rewritten_lsn = meta.rewritten_lsn
+        self.deleted_below = meta.deleted_below
         self.epochs = EpochHistory(meta.epoch_starts)
         self.applied_ms = meta.applied_ms
         forgotten = self._store.get(_EXPIRED_KEY)
@@ -560,7 +567,7 @@ class PartitionState:
         self.age = LogAge()
         # Pending events of deleted segments are restored from CARRY records.
         start = self._log.segments()[0].start
-        self.epoch = self.rewritten_lsn = self.saved_lsn = 0
+        self.epoch = self.rewritten_lsn = self.saved_lsn = self.deleted_below = 0
         self.applied_lsn, self.applied_ms = start.lsn, start.ts_ms
         self._dedup_expiry.begin_at(Place(0, 0))
 

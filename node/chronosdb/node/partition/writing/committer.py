@@ -720,7 +720,7 @@ class Committer:
                 if value.published_ms != record.ts_ms:
                     value = value._replace(published_ms=record.ts_ms)
             elif record.positions:
-                value = Fired(group.fired, record.position)
+                value = Fired(group.fired, record.position, record.ts_ms)
             if value is not None:
                 self._events.cached.remember(value, len(record.body))
             self._state.apply(record, value, ids)

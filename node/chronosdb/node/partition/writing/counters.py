@@ -64,6 +64,9 @@ class Counters:
     rescheduled: int = 0
     #: Events sent to members, every attempt.
     delivered: int = 0
+    #: Records in the responses to Kafka fetches, and their size.
+    fetched: int = 0
+    fetched_bytes: int = 0
     #: Deliveries that failed and are tried again.
     retried: int = 0
     #: Failures that used an attempt, the last one included. Needs feature level 2.
