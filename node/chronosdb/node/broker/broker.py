@@ -184,13 +184,14 @@ class Broker:
 
     def log_sizes(self) -> dict[tuple[str, int], int]:
         """Return the bytes in each log that this node leads or follows, by topic and partition."""
-        manager = self._partition_manager
-        return {
-            (info.name, index): replica.log_bytes
-            for info in self.topics()
-            for index in range(info.partitions)
-            if (replica := manager.leading(info, index) or manager.following(info, index))
-        }
+        manager, sizes = self._partition_manager, {}
+        for info in self.topics():
+            for index in range(info.partitions):
+                if replica := manager.leading(info, index) or manager.following(info, index):
+                    sizes[info.name, index] = replica.log_bytes
+                elif self._standalone:  # The log is created on first use.
+                    sizes[info.name, index] = 0
+        return sizes
 
     def leaders(self, info: TopicInfo) -> list[str]:
         return self._partition_manager.leaders(info)

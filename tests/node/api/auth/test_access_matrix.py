@@ -40,6 +40,7 @@ CALLS = {
     "position_at": ("describe topic", ("t", 0, 0, 0)),
     "delete_fired": ("administer topic", ("t", 0, 0)),
     "log_sizes": ("describe session", ()),
+    "create_used_topic": ("administer topic", ("t", 1, {})),
     "check_topic_update": ("administer topic", ("t", {}, [])),
     "delete_kafka_topic": ("administer topic", ("absent",)),
     "open_fired": ("read|consume topic", ("t", 0)),

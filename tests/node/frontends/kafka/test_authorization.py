@@ -19,6 +19,7 @@ ANY_USER = {
     "init_producer_id",
     "list_groups",
     "describe_log_dirs",
+    "list_partition_reassignments",
 }
 ALWAYS_REFUSED = {"consumer_group_heartbeat"}
 
@@ -31,6 +32,7 @@ CONFIGS = {"resources": [{"resource_type": 2, "resource_name": "t"}]}
 #: For each API: a version, a request, and the verbs that each suffice for it.
 REQUESTS = {
     "metadata": (12, TOPICS, ANY_VERB),
+    "describe_topic_partitions": (0, TOPICS, ANY_VERB),
     "produce": (9, produce_fields(record_batch((0, None, b"", []))), "publish"),
     "fetch": (12, TOPICS, "read consume"),
     "list_offsets": (5, TOPICS, ANY_VERB),

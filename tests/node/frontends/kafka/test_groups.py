@@ -151,7 +151,7 @@ async def test_a_refused_join_does_not_disturb_the_group(clock, monkeypatch):
         ({"protocol_type": "connect"}, "inconsistent_group_protocol"),
         ({"group_id": "new", "protocols": []}, "inconsistent_group_protocol"),
         ({"session_timeout": timedelta()}, "invalid_session_timeout"),
-        ({"group_id": "a b"}, "invalid_group_id"),
+        ({"group_id": ""}, "invalid_group_id"),
         ({"member_id": "stranger"}, "unknown_member_id"),
         ({}, "group_max_size_reached"),
         ({"protocols": [{"metadata": bytes(20_000)}]}, "coordinator_load_in_progress"),

@@ -1,7 +1,10 @@
 """Kafka clients find the brokers, topics and leaders."""
 
+from dataclasses import asdict, replace
+
 import trio
 
+from chronosdb.node.api.routes import RouteFinder, node_number
 from chronosdb.node.configuration.config import Address
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster
@@ -36,6 +39,15 @@ async def test_a_topic_is_created_on_first_use_if_the_request_allows_it(autojump
         assert (await db.create_topic("new", 3)).settings == {"retention_ignores_offsets": 1}
 
 
+async def test_a_dead_letter_topic_is_as_durable_as_its_source_on_first_use(autojump_clock):
+    async with kafka_cluster(autojump_clock) as nodes:
+        raw = await RawKafka.connect(nodes.any)
+        source = {"name": "s", "num_partitions": 1, "replication_factor": 2}
+        await raw.request("create_topics", 7, topics=[source])
+        [letters] = (await raw.request("metadata", 12, topics=[{"name": "s.dlq"}])).topics
+        assert len(letters.partitions[0].replica_nodes) == 2
+
+
 async def test_nodes_agree_on_a_topic_that_they_create_at_once(autojump_clock):
     async with kafka_cluster(autojump_clock) as nodes:
         raws = [await RawKafka.connect(node) for node in nodes.running]
@@ -43,6 +55,38 @@ async def test_nodes_agree_on_a_topic_that_they_create_at_once(autojump_clock):
         topics = [(await raw.receive(*one)).topics[0] for raw, one in zip(raws, sent, strict=True)]
         assert len({topic.topic_id for topic in topics}) == 1
         assert [len(topic.partitions[0].replica_nodes) for topic in topics] == [3, 3, 3]
+
+
+async def test_pages_list_every_partition_once(autojump_clock):
+    async with kafka_broker(autojump_clock, partitions=3) as (_, db, raw):
+        await db.create_topic("a", 2)
+        for limit in (1, 2, 3, 9):
+            found, fields = [], {"response_partition_limit": limit}
+            while True:
+                reply = await raw.request("describe_topic_partitions", 0, **fields)
+                found += [
+                    f"{t.name}{p.partition_index}" for t in reply.topics for p in t.partitions
+                ]
+                if reply.next_cursor is None:
+                    break
+                fields["cursor"] = asdict(reply.next_cursor)
+            assert found == ["a0", "a1", "t0", "t1", "t2"]
+
+
+async def test_a_planned_move_is_listed_as_a_reassignment(autojump_clock, monkeypatch):
+    async with kafka_broker(autojump_clock, partitions=2) as (_, _, raw):
+        assert (await raw.request("list_partition_reassignments", 0, topics=None)).topics == ()
+        find = RouteFinder.find
+
+        async def moving(finder, names):
+            routes = await find(finder, names)
+            return replace(routes, topics=[replace(routes.topics[0], targets=((), ("new",)))])
+
+        monkeypatch.setattr(RouteFinder, "find", moving)
+        reply = await raw.request("list_partition_reassignments", 0, topics=None)
+        [move] = reply.topics[0].partitions
+        assert (move.partition_index, move.adding_replicas) == (1, (node_number("new"),))
+        assert move.replicas == move.adding_replicas + move.removing_replicas
 
 
 async def test_a_topic_id_does_not_outlive_its_topic(autojump_clock):

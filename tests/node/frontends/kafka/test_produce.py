@@ -82,7 +82,7 @@ async def test_bad_batches_get_their_own_errors(autojump_clock):
         (good + good, ErrorCode.invalid_record),
         (good[:16] + b"\1" + good[17:], ErrorCode.unsupported_for_message_format),
         (record_batch(record(), transactional=True), ErrorCode.invalid_txn_state),
-        (record_batch(record(key=bytes(1025))), ErrorCode.message_too_large),
+        (record_batch(record(key=bytes(65_536))), ErrorCode.message_too_large),
         *((record_batch(*huge, codec=codec), ErrorCode.message_too_large) for codec in range(1, 5)),
     ]
     async with kafka_broker(autojump_clock) as (_, _, raw):

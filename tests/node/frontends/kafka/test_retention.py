@@ -4,9 +4,10 @@ import pytest
 import trio
 
 from chronosdb.node.frontends.kafka.schema import ErrorCode
+from tests.node.backup.support import source
 from tests.node.partition.support import HOW
 from tests.node.partition.test_key_index import reopen
-from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster, record
+from tests.support.kafka import LISTEN, RawKafka, kafka_broker, kafka_cluster, record
 from tests.support.kafka_member import Member
 
 SHORT = {"retention_ms": 1000, "dedup_window_ms": 1000}
@@ -36,6 +37,20 @@ async def test_an_offset_holds_records_back_unless_the_topic_ignores_it(clock, i
         await raw.produce(record())
         assert [one.lag for one in (await db.group("t", "g")).partitions] == [6 - max(1, first)]
         assert (await raw.fetch(1)).error_code.name == ("offset_out_of_range" if first else "none")
+
+
+async def test_a_backup_restores_an_offset_that_retention_has_passed(clock):
+    topic = SHORT | {"retention_ignores_offsets": 1}
+    async with source(clock, 1, topic, kafka_listen=LISTEN) as (node, db, vault):
+        raw = await RawKafka.connect(node)
+        await raw.produce(*[record()] * 5)
+        await Member(raw).commit(1)
+        await trio.sleep(PASS_S)
+        await raw.produce(*[record()] * 3)
+        await delete(raw, 6)
+        await vault.create(db)
+    async with vault.restored() as db:
+        assert [one.lag for one in (await db.group("t", "g")).partitions] == [2]
 
 
 async def test_a_native_group_always_holds_records_back(clock):

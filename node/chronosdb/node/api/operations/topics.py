@@ -16,6 +16,7 @@ from chronosdb.node.api.resources import (
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import messages as m
+from chronosdb.wire.letters import SUFFIX
 
 
 class _Replication(m.Message, frozen=True):
@@ -46,6 +47,17 @@ class TopicOperations(BaseSession):
         """Create a topic, or confirm that an identical topic exists."""
         info, created = await self._broker.create_topic(name, partitions, settings)
         return self._topic_reply(info, created=created)
+
+    @operation(Action.ADMINISTER, on_named_topic, m.CreateTopic)
+    async def create_used_topic(self, name: str, partitions: int, settings: dict[str, int]) -> None:
+        """Create a topic on its first use. A dead-letter topic is created as by its first letter."""
+        if (
+            name.endswith(SUFFIX)
+            and name.removesuffix(SUFFIX) in self._backend.metadata.view.topics
+        ):
+            await self._broker.dead_letter_topic(name)
+        else:
+            await self._broker.create_topic(name, partitions, settings)
 
     @operation(Action.ADMINISTER, on_named_topic, m.CreateTopic, audited=False)
     async def check_new_topic(self, name: str, partitions: int, settings: dict[str, int]) -> int:

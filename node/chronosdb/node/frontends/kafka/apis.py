@@ -29,12 +29,14 @@ def declare_apis() -> dict[int, Api]:
         Api("sasl_authenticate", 0, 2, _sasl_authenticate, needs_login=False),
         Api("metadata", 0, 12, metadata.metadata),
         Api("describe_cluster", 0, 1, metadata.describe_cluster),
+        Api("describe_topic_partitions", 0, 0, metadata.describe_topic_partitions),
+        Api("list_partition_reassignments", 0, 0, metadata.list_partition_reassignments),
         # As in Kafka 4, versions 0 to 2 are listed but refused. Otherwise older releases of
         # librdkafka silently stop compressing.
         Api("produce", 0, 11, produce.produce),
         Api("init_producer_id", 0, 4, produce.init_producer_id),
         Api("fetch", 4, 17, fetch.fetch),
-        Api("list_offsets", 1, 7, fetch.list_offsets),
+        Api("list_offsets", 1, 10, fetch.list_offsets),
         Api("offset_for_leader_epoch", 2, 4, fetch.offset_for_leader_epoch),
         Api("find_coordinator", 0, 4, groups.find_coordinator),
         Api("join_group", 0, 9, groups.join_group),

@@ -74,7 +74,12 @@ async def _broker_configs(call: Call) -> dict[str, str]:
     config, topics = call.config, await TopicConfigs.of(call)
     routes = await call.session.describe_routes([])
     me = routes.nodes[routes.me]
+    protocol = ("SASL_" if config.admin_token_file else "") + (
+        "SSL" if config.tls_cert else "PLAINTEXT"
+    )
+    host = f"[{me.host}]" if ":" in me.host else me.host
     return {name: topics.value({}, source) for name, source in _TOPIC_DEFAULTS.items()} | {
+        "advertised.listeners": f"{protocol}://{host}:{me.port}",
         "auto.create.topics.enable": str(config.kafka_auto_create).lower(),
         "broker.id": str(me.number),
         "broker.rack": me.rack,

@@ -28,7 +28,7 @@ _WAIT_MAX_S: Final = 60.0
 #: One response, while the node's output budget is tight.
 _TIGHT_BYTES: Final = 64 * 1024
 _TOPIC_IDS_SINCE: Final = 13
-_LATEST, _EARLIEST, _MAX_TIMESTAMP = -1, -2, -3
+_LATEST, _EARLIEST, _MAX_TIMESTAMP, _EARLIEST_LOCAL, _LATEST_TIERED = -1, -2, -3, -4, -5
 
 
 @dataclass(slots=True)
@@ -216,8 +216,10 @@ async def list_offsets(call: Call, request: Request) -> Response:
 
     async def find(topic: str, wanted: Request, positions: PositionRange) -> Response:
         start, end, epoch = positions
-        if wanted.timestamp in {_LATEST, _EARLIEST}:
+        if wanted.timestamp in {_LATEST, _EARLIEST, _EARLIEST_LOCAL}:
             return {"offset": end if wanted.timestamp == _LATEST else start, "leader_epoch": epoch}
+        if wanted.timestamp == _LATEST_TIERED:  # Every record is local.
+            return {}
         if wanted.timestamp < _MAX_TIMESTAMP:
             raise KafkaError(ErrorCode.unsupported_version)
         time_ms = None if wanted.timestamp == _MAX_TIMESTAMP else wanted.timestamp

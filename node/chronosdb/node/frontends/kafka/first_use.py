@@ -35,7 +35,7 @@ async def create_missing(call: Call, names: Iterable[str]) -> dict[str, ErrorCod
     with trio.move_on_after(_WAIT_S):
         for name in islice(codes, _TOPICS_MAX):
             try:
-                await call.session.create_topic(name, call.config.kafka_partitions, settings)
+                await call.session.create_used_topic(name, call.config.kafka_partitions, settings)
             except ChronosError as error:
                 logger.info("cannot create topic %s on first use: %s", name, error.message)
                 if isinstance(error, InvalidArgument):

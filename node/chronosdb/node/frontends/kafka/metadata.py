@@ -1,7 +1,8 @@
-"""Metadata and DescribeCluster: brokers, topics and partition leaders."""
+"""The APIs that describe brokers, topics, partition leaders and reassignments."""
 
 from __future__ import annotations
 
+from typing import Final
 from uuid import UUID
 
 from chronosdb.node.api.routes import Routes, node_number
@@ -11,6 +12,9 @@ from chronosdb.node.frontends.kafka.first_use import create_missing
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
 from chronosdb.raft import TopicInfo
 from chronosdb.wire.errors import ChronosError, InvalidArgument
+
+#: The partitions in one response to DescribeTopicPartitions, as in Kafka.
+_PAGE_MAX: Final = 2000
 
 
 def topic_uuid(topic: TopicInfo) -> UUID:
@@ -50,6 +54,54 @@ async def metadata(call: Call, request: Request) -> Response:
 async def describe_cluster(call: Call, _request: Request) -> Response:
     """Describe the brokers."""
     return _cluster(await call.session.describe_routes([]))
+
+
+async def describe_topic_partitions(call: Call, request: Request) -> Response:
+    """Describe one page of the partitions of the named topics, or else of all, in name order."""
+    names = sorted({one.name for one in request.topics})
+    routes = await call.session.describe_routes(names or None)
+    by_name, cursor = {info.name: info for info in routes.topics}, request.cursor
+    first_name, first_index = (cursor.topic_name, cursor.partition_index) if cursor else ("", 0)
+    room = min(max(1, request.response_partition_limit), _PAGE_MAX)
+    topics: list[Response] = []
+    for name in (name for name in names or by_name if name >= first_name):
+        if name not in by_name:
+            topics.append({"name": name, "error_code": await _why_missing(call, name)})
+            continue
+        topic, start = _topic(routes, by_name[name]), max(0, first_index) * (name == first_name)
+        if page := topic["partitions"][start : start + room]:
+            topics.append(topic | {"partitions": page})
+        if start + room < by_name[name].partitions:
+            following = {"topic_name": name, "partition_index": start + room}
+            return {"topics": topics, "next_cursor": following}
+        room -= len(page)
+    return {"topics": topics}
+
+
+async def list_partition_reassignments(call: Call, request: Request) -> Response:
+    """List the partitions that are moving to other nodes."""
+    wanted = {(t.name, index) for t in request.topics or () for index in t.partition_indexes}
+    topics = []
+    for info in (await call.session.describe_routes(None)).topics:
+        moves = [
+            _move(info, index)
+            for index, target in enumerate(info.targets)
+            if target and (request.topics is None or (info.name, index) in wanted)
+        ]
+        if moves:
+            topics.append({"name": info.name, "partitions": moves})
+    return {"topics": topics}
+
+
+def _move(info: TopicInfo, index: int) -> Response:
+    target = info.targets[index]
+    nodes = dict.fromkeys((*target, *info.replicas[index]))
+    return {
+        "partition_index": index,
+        "replicas": list(map(node_number, nodes)),
+        "adding_replicas": [node_number(node) for node in target if node not in info.isrs[index]],
+        "removing_replicas": [node_number(node) for node in nodes if node not in target],
+    }
 
 
 def _cluster(routes: Routes) -> Response:
