@@ -141,7 +141,7 @@ def problem(*argv: str, environ: dict[str, str] | None = None, **files: str) -> 
 
 
 def flags(one: Setting, text: str) -> list[str]:
-    return [one.flag] if one.kind.toml is bool else [one.flag, text]
+    return [one.flag] if one.default is False else [one.flag, text]
 
 
 def in_toml(one: Setting, text: str) -> str:

@@ -92,7 +92,7 @@ def file_layer(settings: Sequence[Setting], content: bytes, path: str) -> Layer:
 
 def _option(one: Setting) -> click.Option:
     names = [one.flag, one.field]
-    if one.kind.toml is bool:
+    if one.default is False:  # A bare flag could not turn off a setting that is on by default.
         return click.Option(names, help=one.about, flag_value="true", type=str, default=None)
     about = f"{one.about}  [{one.kind.show(one.default) or 'none'}]"
     return click.Option(
