@@ -37,6 +37,7 @@ class _InPartition(m.Message, frozen=True):
     partition: int
     time_ms: int | None
     position: int
+    now_ms: int
 
 
 class _Produce(m.Message, frozen=True):
