@@ -24,6 +24,7 @@ from chronosdb.raft import Options
 from chronosdb.testing.clock import WallClock
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.random_source import Random
+from chronosdb.testing.threads import InlineThreads
 from tests.support.memory_network import MemoryHosts
 from tests.support.seeded_trio import schedule_by
 
@@ -95,7 +96,10 @@ class Machine:
     async def _life(self, bootstrap_record: BootstrapRecord) -> Life:
         world = self.world
         env = Environment(
-            clock=Clock(WallClock(START_MS)), disk=self.disk, random=Random(world.random.random())
+            clock=Clock(WallClock(START_MS)),
+            disk=self.disk,
+            threads=InlineThreads(),  # Virtual time would run on while a real thread works.
+            random=Random(world.random.random()),
         )
         network = world.hosts.at(self.name)
         me = LocalNode(bootstrap_record.cluster_id, self.name, bootstrap_record.birth, SECRET)
