@@ -76,7 +76,7 @@ REQUESTS = [
     (m.ResetGroup(0, "t", "g", "latest", False, True), "administer group t g"),
     (
         m.CreateGroup(0, "idle", "new", None, "earliest"),
-        "describe group idle new, administer group idle new",
+        "describe group idle new, administer|consume group idle new",
     ),
     (m.PauseGroup(0, "idle", "g", ""), "administer group idle g"),
     (m.ResumeGroup(0, "idle", "g"), "administer group idle g"),
@@ -198,7 +198,7 @@ async def test_a_denied_request_has_no_effect(autojump_clock):
             policy.calls.clear()
             with pytest.raises(AuthError):
                 await client.call(type(request), *astuple(request)[1:])
-            assert policy.calls == [needs]
+            assert policy.calls == [needs.replace("administer|consume", "administer")]
         await wait_all_tasks_blocked()
         assert node.disk.calls == []
         assert [p.id.topic for p in node.node.mode.partition_manager.open_partitions()] == ["t"]

@@ -47,7 +47,7 @@ class Port:
         self.me = LocalNode("c1", "b", "birth b", SECRET)
         self.peers = Peers(self.me, TcpNetwork(), Random(1))
         self.peers.set_peers({"a": PeerInfo("")})
-        RaftChannel(self.peers, lambda *_: None)
+        RaftChannel(self.peers, lambda *_: None, lambda: True)
         self.calls = RpcEndpoint(self.peers, Random(2))
         self.received = trio.Event()
         self.peers.handle(100, lambda *_: self.received.set())
