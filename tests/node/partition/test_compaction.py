@@ -8,6 +8,7 @@ import trio
 
 from chronosdb.client import Event, InvalidArgument, RetentionWarning
 from chronosdb.node.partition.trimming import compaction
+from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from tests.crash.partition_script import PartitionScript
 from tests.node.backup.support import source
 from tests.node.groups.test_erasure import CANARY, finished, holders
@@ -293,3 +294,18 @@ async def compact_among_crashes(clock, seed):
             for found in (await rows(db), await consumed(db, f"g{n}")):
                 assert {row[2]: row[3] for row in found} == values
             await node.start()
+
+
+async def test_a_compacted_partition_is_checked_every_ten_seconds(clock, monkeypatch):
+    checks, run = [], LogTrimmer.run
+
+    async def counted(trimmer, now_ms, **options):
+        checks.append(now_ms)
+        await run(trimmer, now_ms, **options)
+
+    monkeypatch.setattr(LogTrimmer, "run", counted)
+    async with broker(clock, **NODE) as node, node.library() as db:
+        await db.create_topic("t", **COMPACT)
+        await update(db, 1)
+        await trio.sleep(105)
+    assert len(checks) == 11

@@ -22,6 +22,8 @@ from chronosdb.raft import FeatureLevel
 _CHECKS_PER_PERIOD: Final = 100
 _INTERVAL_MIN_MS: Final = 10_000
 _INTERVAL_MAX_MS: Final = 3_600_000
+#: Wake-ups per interval, however the partitions' checks are spread.
+_WAKES_MAX: Final = 10
 #: How long one partition's pass may delay the next partition's.
 _PASS_WAIT_S: Final = 10.0
 
@@ -45,8 +47,8 @@ class Retention:
                         nursery.start_soon(self._trim, trimmer, ended)
                         with trio.move_on_after(_PASS_WAIT_S):
                             await ended.wait()
-                interval_ms = min(map(_interval_ms, trimmers), default=_INTERVAL_MAX_MS)
-                await self._env.clock.wait(self._wake, self._env.clock.now_ms() + interval_ms)
+                wait_ms = min(map(self._wait_ms, trimmers), default=_INTERVAL_MAX_MS)
+                await self._env.clock.wait(self._wake, self._env.clock.now_ms() + wait_ms)
 
     def wake(self) -> None:
         """Trigger a retention check now, because a partition's limits may have changed."""
@@ -56,6 +58,14 @@ class Retention:
         upgraded = self._broker.feature_level >= FeatureLevel.V2
         await trimmer.run(self._env.clock.credible_ms(), upgraded=upgraded)
         ended.set()
+
+    def _wait_ms(self, trimmer: LogTrimmer) -> int:
+        """Return the time until a partition's next check. A wait for it may have ended early."""
+        interval_ms = _interval_ms(trimmer)
+        if trimmer.checked_ms is None or trimmer.passing.locked():
+            return interval_ms
+        left_ms = trimmer.checked_ms + interval_ms - self._env.clock.credible_ms()
+        return min(max(left_ms, interval_ms // _WAKES_MAX), interval_ms)
 
     def _is_due(self, trimmer: LogTrimmer) -> bool:
         if trimmer.passing.locked():

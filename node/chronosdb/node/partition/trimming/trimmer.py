@@ -54,7 +54,8 @@ logger = logging.getLogger(__name__)
 
 #: Approximate bytes of log deleted per pass; fewer when disk space is short.
 _PASS_BYTES: Final = 1024 * 1024 * 1024
-#: The pause after each read step and CARRY record, which gives publishes priority.
+#: The pause after each read step and CARRY record, which gives publishes priority. A compaction
+#: makes none: it reads every event, and would fall behind its publishers.
 _PAUSE_S: Final = 0.004
 #: The committer updates its dedup window only once a second.
 _WINDOW_SLACK_MS: Final = 2000
@@ -407,7 +408,7 @@ class LogTrimmer:
                 await self._write(partial(CarryProposal, step, self._upgraded))
                 carried.add_many(step.offsets)
                 nbytes += step.nbytes
-            await trio.sleep(_PAUSE_S)
+            await trio.sleep(0 if self.limits.compacts else _PAUSE_S)
         count = len(carried)
         if count:
             self._carried.append((self._log.end_lsn, nbytes / count, carried))
