@@ -20,6 +20,7 @@ from bench.peers import suite
 from bench.pieces import (
     blocking,
     burst,
+    compaction,
     connections,
     dashboard,
     drain,
@@ -68,6 +69,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "dashboard": dashboard.piece,
     "secure": secure.piece,
     "keys": keys.piece,
+    "compaction": compaction.piece,
     "kafka": kafka.piece,
     "webhooks": webhooks.piece,
     "workers": workers.piece,
@@ -89,7 +91,7 @@ _HELP: Final = {
     "seconds": "Duration of each case.",
     "topics": "Number of topics.",
     "groups": "Number of consumer groups.",
-    "count": "Number of partitions, workers, connections or stored events.",
+    "count": "Number of partitions, workers, connections, keys or stored events.",
     "members": "Group members per client.",
     "others": "Other events that are pending in the cold cases.",
 }
