@@ -12,6 +12,7 @@ from chronosdb.client import Client
 from chronosdb.node.configuration.config import ConfigError
 from chronosdb.testing import START, Broker
 from chronosdb.wire import epoch_ms
+from tests.support.soak import soak
 
 DAY_MS = 24 * 3_600_000
 START_MS = epoch_ms(START)
@@ -25,16 +26,17 @@ async def take_all(db: Client, broker: Broker, taken: list[tuple[str, int, int]]
             await event.ack()
 
 
-async def test_events_fire_on_their_own_millisecond_while_a_year_passes(chronos_broker, nursery):
+@pytest.mark.parametrize("days", [20, soak(365)])
+async def test_events_fire_on_their_own_millisecond_while_days_pass(chronos_broker, nursery, days):
     broker = chronos_broker
-    due_ms = [START_MS + n for n in (1, 9_001, DAY_MS, 100 * DAY_MS + 7, 365 * DAY_MS)]
+    due_ms = [START_MS + n for n in (1, 9_001, DAY_MS, days // 3 * DAY_MS + 7, days * DAY_MS)]
     async with broker.connect() as db:
         await db.create_topic("t")
         for ms in due_ms:
             await db.publish("t", b"", message_id=str(ms), at=ms)
         taken: list[tuple[str, int, int]] = []
         nursery.start_soon(take_all, db, broker, taken)
-        await broker.advance(days=365)
+        await broker.advance(days=days)
         assert taken == [(str(ms), 1, ms) for ms in due_ms]
         assert [(d.topic, d.group, d.lateness_ms) for d in broker.deliveries] == [("t", "g", 0)] * 5
         broker.assert_never_early()
