@@ -61,7 +61,7 @@ def create(app: App, topic: str, name: str, mode: str | None, start: str | int) 
 @group.command()
 @click.argument("topic")
 @click.argument("name", metavar="GROUP")
-@click.option("--reason", default="", help="Why, for whoever looks at the group next.")
+@click.option("--reason", default="", help="The reason, shown while the group is paused.")
 @pass_app
 def pause(app: App, topic: str, name: str, reason: str) -> None:
     """Stop deliveries to a group until it is resumed.

@@ -137,7 +137,7 @@ def rotate(app: App, topic: str, group: str, overlap: str) -> None:
 
 @webhook.command()
 @_names
-@click.option("--reason", default="", help="Why, for whoever looks at the webhook next.")
+@click.option("--reason", default="", help="The reason, shown while the webhook is paused.")
 @pass_app
 def pause(app: App, topic: str, group: str, reason: str) -> None:
     """Stop calling the endpoint. The events wait, and keep their attempts."""

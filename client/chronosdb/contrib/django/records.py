@@ -12,7 +12,7 @@ from django.utils.module_loading import import_string
 
 from chronosdb.contrib.django.frameworks import framework_of
 
-#: Of a payload's 4 MiB, this leaves room for a traceback and the ids of workers.
+#: This leaves room in a 4 MiB payload for a traceback and the ids of workers.
 _VALUES_BYTES_MAX: Final = 7 * 512 * 1024
 _TRACEBACK_CHARS_MAX: Final = 64 * 1024
 _TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")

@@ -15,7 +15,7 @@ from chronosdb.wire import messages as m
 
 
 def _consume(_: object, topic: str, group: str, **_kwargs: object) -> Needs:
-    """Return the permission to receive the group's events, as whoever has the endpoint does."""
+    """Return the permission to receive the group's events, as the endpoint does."""
     return (Permission(Action.CONSUME, Resource(Kind.GROUP, topic, group)),)
 
 

@@ -104,7 +104,7 @@ class WebhookAdmin:
         return await self._issued(key, token)
 
     async def update(self, key: Key, settings: m.WebhookSettings, owner: str) -> m.Webhook:
-        """Change the settings that are not None. Whoever sets the URL becomes the owner."""
+        """Change the settings that are not None. The user who sets the URL owns the webhook."""
         if settings.url is not None:
             await self.targets.destinations.check(settings.url)
         record = await self._latest(key)

@@ -73,7 +73,7 @@ export function pauseButton(topic, name, isPaused) {
         verb: "Pause",
         done: "Paused",
         effect: "Running handlers finish. Other events wait, and use no attempts.",
-        fields: field("Reason, for whoever finds it paused", input("reason", { maxlength: 256 })),
+        fields: field("Reason, shown while it is paused", input("reason", { maxlength: 256 })),
       };
   const run = (_resume, fields) =>
     request("POST", `${routeOf(topic, name)}/${action.verb.toLowerCase()}`, fields);
