@@ -103,11 +103,11 @@ def checkpoint_ahead_of_its_views(patch: pytest.MonkeyPatch) -> None:
     """Bug: checkpoint an LSN whose record is missing from the views."""
     begin = PartitionState.begin_checkpoint
 
-    def ahead(state: PartitionState) -> Any:
+    def ahead(state: PartitionState, *prepared: Any) -> Any:
         before, state.applied_lsn = state.applied_lsn, state._log.end_lsn
         state.dedup._fresh.pop(next(iter(state.dedup._fresh), b""), None)
         try:
-            return begin(state)
+            return begin(state, *prepared)
         finally:
             state.applied_lsn = before
 
