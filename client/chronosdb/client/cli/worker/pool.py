@@ -40,6 +40,8 @@ _RESTART_S: Final = 1.0
 _RETRY_S: Final = 5.0
 #: A process may be silent for this much longer than its longest timeout and still be healthy.
 _SILENCE_S: Final = 5.0
+#: The exit code after SIGKILL, which Windows' `signal` module lacks.
+_KILLED: Final = -9
 
 
 @dataclass(slots=True)
@@ -154,7 +156,9 @@ class Pool:
             log.error("worker process %s %s", child.process.pid, how)
         else:
             code = Exit.OK
-        hopeless = code and not child.started and not any(one.started for one in self._children)
+        # A kill from outside can come before a child's first report, and is no failure to start.
+        failed = code not in {0, _KILLED} and not child.started
+        hopeless = failed and not any(one.started for one in self._children)
         if self._urgency or (not self._reload and (self._size == 1 or hopeless)):
             self._code = self._code or (code if code >= 0 else Exit.ERROR)
         elif not code or child.urgency:
