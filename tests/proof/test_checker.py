@@ -98,7 +98,7 @@ async def test_a_log_trimmed_by_retention_passes(clock: MockClock) -> None:
                 if n == 60:
                     await db.cancel("t", "far0")
                 await trio.sleep(10)
-            await trio.sleep(10)
+            await trio.sleep(15)  # Between two retention checks, which could overtake the replay.
             nursery.cancel_scope.cancel()
         assert [event async for event in db.replay("t", by="fired")]
         recorder.saw("drained", {"topic": "t", "groups": ["g"]})

@@ -71,6 +71,7 @@ def example_records() -> list[Draft]:
         records.failure(FailureNote("billing", runs, 1, "bad", True, error, None), second, 1),
         records.erase(records.Erasure((2).to_bytes(8, "little"), [], b""), second, 1),
         Keep(0, 2, 2, 0, None, np.array([1, 0, second, second]).tobytes()).draft(second, 1),
+        records.log_start(1, second, 1),
         records.seal(second, 1),
     ]
 
