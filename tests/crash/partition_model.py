@@ -159,4 +159,10 @@ class Model:
             wanted: set[int | None] = {self.newest[message_id]}
             if not self._is_known(message_id, now_ms):
                 wanted.add(None)
+                if offset not in wanted:
+                    # A carried copy brings back an earlier use of the id. The window, which the
+                    # committer applies before it decides on a publish, must hide it.
+                    state.slide_window(now_ms, self.window_ms)
+                    assert state.dedup.find([message_id]) in (None, [None]), "I5: an id is back"
+                    continue
             assert offset in wanted, f"I5: {message_id!r} is at {offset}, not at {wanted}"

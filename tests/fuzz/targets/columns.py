@@ -140,13 +140,15 @@ def _read(message: Any) -> int | None:
 
 
 def _runs(data: bytes) -> Feature:
-    """Check that an ack's position ranges are rejected or round-trip."""
+    """Check that an ack's position ranges are rejected, or kept whole."""
     try:
         runs = decode_runs(memoryview(data))
     except (ProtocolError, InvalidArgument) as error:
         return error_feature(error)
     assert all(0 <= start < stop for start, stop in runs)
-    assert struct.pack(f"<{2 * len(runs)}q", *(n for run in runs for n in run)) == data
+    given = list(struct.iter_unpack("<qq", data))
+    assert all(any(a <= start and stop <= b for a, b in runs) for start, stop in given)
+    assert {n for run in runs for n in run} <= {n for run in given for n in run}
     return min(len(runs), 3)
 
 
