@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from chronosdb.client import Event, InvalidArgument, RetentionWarning
-from chronosdb.node.partition.trimming import compaction
+from chronosdb.node.partition.trimming import compaction, trimmer
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from tests.crash.partition_script import PartitionScript
 from tests.node.backup.support import source
@@ -28,6 +28,7 @@ def small_passes(monkeypatch):
     monkeypatch.setattr(compaction, "_DIRTY_BYTES_MIN", 2000)
     monkeypatch.setattr(compaction, "_SEGMENT_BYTES_MIN", 1000)
     monkeypatch.setattr(compaction, "ROWS_MAX", 7)
+    monkeypatch.setattr(compaction, "_PLAIN_EVENTS", 10)
 
 
 async def update(db, count=300, *, keys=20, seed=0):
@@ -299,9 +300,9 @@ async def compact_among_crashes(clock, seed):
 async def test_a_compacted_partition_is_checked_every_ten_seconds(clock, monkeypatch):
     checks, run = [], LogTrimmer.run
 
-    async def counted(trimmer, now_ms, **options):
+    async def counted(self, now_ms, **options):
         checks.append(now_ms)
-        await run(trimmer, now_ms, **options)
+        await run(self, now_ms, **options)
 
     monkeypatch.setattr(LogTrimmer, "run", counted)
     async with broker(clock, **NODE) as node, node.library() as db:
@@ -309,3 +310,13 @@ async def test_a_compacted_partition_is_checked_every_ten_seconds(clock, monkeyp
         await update(db, 1)
         await trio.sleep(105)
     assert len(checks) == 11
+
+
+async def test_a_log_that_grows_fast_is_compacted_before_its_next_check(clock, monkeypatch):
+    monkeypatch.setattr(trimmer, "_GROWTH_BYTES", 10_000)
+    async with broker(clock, **NODE) as node, node.library() as db:
+        await db.create_topic("t", **COMPACT)
+        for seed in range(16):
+            await update(db, seed=seed)
+            await trio.sleep(0.5)
+        assert state(node).index.log.start_offset >= 300

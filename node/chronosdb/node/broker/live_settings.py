@@ -18,7 +18,7 @@ logger = logging.getLogger(__name__)
 class LiveSettings:
     """Applies changes of topic settings to running partitions.
 
-    After applying retention limits to a partition, it calls `on_retention`.
+    It calls `on_retention` after applying retention limits, and when a compacted log has grown.
     """
 
     def __init__(
@@ -34,6 +34,7 @@ class LiveSettings:
         """Apply current and future topic settings to a partition that this node now leads."""
         self._applied[partition] = None
         partition.trimmer.is_kafka_group = partial(self._is_kafka_group, partition.id.topic)
+        partition.trimmer.on_growth = self._on_retention
         self._apply(partition)
 
     def remove(self, partition: Partition) -> None:

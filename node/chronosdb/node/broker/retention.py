@@ -70,7 +70,7 @@ class Retention:
     def _is_due(self, trimmer: LogTrimmer) -> bool:
         if trimmer.passing.locked():
             return False
-        if trimmer.checked_ms is None:
+        if trimmer.checked_ms is None or trimmer.has_grown:
             return True
         return not 0 <= self._env.clock.credible_ms() - trimmer.checked_ms < _interval_ms(trimmer)
 

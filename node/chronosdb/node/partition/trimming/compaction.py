@@ -10,6 +10,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
+from itertools import compress
 from typing import Any, Final, TypeAlias
 
 import numpy as np
@@ -35,9 +36,12 @@ _LAG_MS: Final = 24 * _HOUR_MS
 #: The open segment is sealed at this fraction of the log, and at least at this size.
 _SEGMENTS: Final = 16
 _SEGMENT_BYTES_MIN: Final = 1024 * 1024
-#: The events whose keys are compared at a time, and the log that is searched for them.
+#: The events that are read at a time, and the log that is searched for them.
 _STEP_EVENTS: Final = 32_768
-_STEP_BYTES: Final = 1024 * 1024
+_STEP_BYTES: Final = 4 * 1024 * 1024
+#: Keys are compared as they are until there are this many events or bytes; then by their digests.
+_PLAIN_EVENTS: Final = 4 * _STEP_EVENTS
+_PLAIN_BYTES: Final = 8 * 1024 * 1024
 #: What a survivor takes besides its id and body: its rows in a CARRY and a KEEP record.
 _OVERHEAD: Final = 49 + ROW_BYTES
 
@@ -107,7 +111,7 @@ class Survivors:
     ) -> Survivors:
         """Read the keys of all events that fired before `cut`. `check` may raise between steps."""
         steps, reader = _fired(state.index.log, state.kept, cut), events.reader(skip_lost=True)
-        tables, merged = [np.empty(0, _ROW)], 0
+        newest = _Newest()
         while (rows := await events.in_thread(partial(next, steps, None))) is not None:
             check()
             at, span = 0, rows.positions[[0, -1]].tolist() if len(rows.positions) else [0, 0]
@@ -117,12 +121,9 @@ class Survivors:
             while at < len(rows.offsets):
                 pages = await events.pages(rows.offsets[at:], READ_BYTES, reader)
                 stop = at + sum(page.batch.count for page in pages)
-                tables.append(await events.in_thread(partial(_table, rows.part(at, stop), pages)))
+                await events.in_thread(partial(newest.add, rows.part(at, stop), pages))
                 at = stop
-            if sum(map(len, tables)) > 2 * merged + 4 * _STEP_EVENTS:
-                tables = [await events.in_thread(partial(_latest, tables))]
-                merged = len(tables[0])
-        table = await events.in_thread(lambda: _within(_latest(tables), limits, now_ms))
+        table = await events.in_thread(lambda: _within(newest.table(), limits, now_ms))
         return cls(table, max(cut.position, state.kept.end))
 
     def records(self, carried_bytes: int, record_bytes: int) -> Iterator[Keep]:
@@ -159,37 +160,72 @@ def _fired(log: Log, kept: KeptIndex, cut: Point) -> Iterator[Rows]:
             parts, pause_lsn, count = [], record.next_lsn + _STEP_BYTES, 0
 
 
-def _table(rows: Rows, pages: Sequence[Page]) -> _Table:
-    """Return the last event of each key in `pages`, and all that have no key."""
-    last: dict[bytes | int, tuple[int, EventBatch, int]] = {}
-    at = 0
-    for page in pages:
-        batch = page.batch
-        keys: Sequence[bytes | int] = batch.keys()
-        wanted: Sequence[int] = range(batch.count)
-        if batch.has_targeted or not page.published_ms.all():
-            # Erased events, copies of dead letters for one group, and events that were lost.
-            wanted = [i for i in wanted if not batch.flags[i] & TARGETED and page.published_ms[i]]
-        for key, i in {keys[i] or at + i: i for i in wanted}.items():
-            last[key] = at + i, batch, i
-        at += batch.count
-    table, chosen = np.empty(len(last), _ROW), np.array([n for n, _, _ in last.values()], np.int64)
+class _Newest:
+    """Collects the last event of each key, and all events that have none.
+
+    A digest costs more than all else that is done per event, so only a key's last event gets one.
+    """
+
+    def __init__(self) -> None:
+        #: Rows with digests. The first table has no key twice.
+        self._tables = [np.empty(0, _ROW)]
+        #: The newer rows, and the number of each key's last one among them.
+        self._plain = [np.empty(0, _ROW)]
+        self._last: dict[bytes, int] = {}
+        self._count = self._key_bytes = 0
+
+    def add(self, rows: Rows, pages: Sequence[Page]) -> None:
+        """Add the events that fired next."""
+        at = 0
+        for batch, published_ms in pages:
+            table, at = _table(rows.part(at, at + batch.count), batch), at + batch.count
+            key_len = np.asarray(batch.key_len)
+            # Not erased events, copies of dead letters for one group, or events that were lost.
+            is_wanted = (np.asarray(batch.flags) & TARGETED == 0) & (published_ms != 0)
+            if len(keyless := table[is_wanted & (key_len == 0)]):
+                self._tables.append(keyless)
+            is_keyed = is_wanted & (key_len > 0)
+            self._plain.append(keyed := table[is_keyed])
+            numbers = range(self._count, self._count + len(keyed))
+            self._last.update(zip(compress(batch.keys(), is_keyed.tolist()), numbers, strict=True))
+            self._count, self._key_bytes = numbers.stop, self._key_bytes + int(key_len.sum())
+        if self._count >= _PLAIN_EVENTS or self._key_bytes >= _PLAIN_BYTES:
+            self._digest()
+        if sum(map(len, self._tables)) > 2 * len(self._tables[0]) + _PLAIN_EVENTS:
+            self._tables = [_latest(self._tables)]
+
+    def table(self) -> _Table:
+        """Return the rows of the collected events, in any order."""
+        self._digest()
+        return _latest(self._tables)
+
+    def _digest(self) -> None:
+        table = np.concatenate(self._plain)[np.fromiter(self._last.values(), np.int64)]
+        digests = b"".join([hashlib.blake2b(key, digest_size=16).digest() for key in self._last])
+        table["high"], table["low"] = np.frombuffer(digests, "<u8").reshape(-1, 2).T
+        self._tables.append(table)
+        self._plain, self._last, self._count, self._key_bytes = [np.empty(0, _ROW)], {}, 0, 0
+
+
+def _table(rows: Rows, batch: EventBatch) -> _Table:
+    """Return a row for each event, with its position in place of the digest of its key."""
+    table = np.zeros(batch.count, _ROW)
     for name, column in zip(Rows._fields, rows, strict=True):
-        table[name] = column[chosen]
-    names = (b"k" + key if isinstance(key, bytes) else b"%d" % rows.positions[key] for key in last)
-    digests = b"".join([hashlib.blake2b(name, digest_size=16).digest() for name in names])
-    table["high"], table["low"] = np.frombuffer(digests, "<u8").reshape(-1, 2).T
-    table["nbytes"] = [_OVERHEAD + b.id_len[i] + len(b.body(i)) for _, b, i in last.values()]
-    table["is_tombstone"] = [_is_tombstone(batch, i) for _, batch, i in last.values()]
+        table[name] = column
+    table["low"] = rows.positions
+    columns = batch.id_len, batch.expiry_len or b"\0", batch.key_len, batch.meta_len
+    lengths = (np.asarray(memoryview(one), np.uint32) for one in (*columns, batch.payload_len))
+    table["nbytes"] = _OVERHEAD + sum(lengths)
+    for i in np.flatnonzero(np.asarray(batch.payload_len) == 0).tolist():
+        table["is_tombstone"][i] = _is_tombstone(batch, i)
     return table
 
 
 def _is_tombstone(batch: EventBatch, i: int) -> bool:
-    """Tell whether an event has a key and no payload. From Kafka, only a null value is none."""
-    if batch.payload_len[i] or not batch.key_len[i]:
-        return False
+    """Tell whether an event without a payload deletes a key. From Kafka, only a null value does."""
     meta = batch.meta(i)
-    return TIMESTAMP.encode() not in meta or NULL_VALUE.encode() in meta
+    is_null = TIMESTAMP.encode() not in meta or NULL_VALUE.encode() in meta
+    return is_null and batch.key_len[i] > 0
 
 
 def _latest(tables: Sequence[_Table]) -> _Table:

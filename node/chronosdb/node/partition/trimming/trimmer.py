@@ -57,6 +57,8 @@ _PASS_BYTES: Final = 1024 * 1024 * 1024
 #: The pause after each read step and CARRY record, which gives publishes priority. A compaction
 #: makes none: it reads every event, and would fall behind its publishers.
 _PAUSE_S: Final = 0.004
+#: A compacted log that has grown by this much is checked before its time.
+_GROWTH_BYTES: Final = 16 * 1024 * 1024
 #: The committer updates its dedup window only once a second.
 _WINDOW_SLACK_MS: Final = 2000
 #: The most that one source takes in a RECEIVED record.
@@ -140,6 +142,9 @@ class LogTrimmer:
         self._restated_lsn = 0
         #: When the last pass began; None if there was none under the present settings.
         self.checked_ms: int | None = None
+        self._checked_lsn = log.end_lsn
+        #: Called after a commit if a pass should start, because of `has_grown`.
+        self.on_growth: Callable[[], None] = lambda: None
         #: Tells whether a group's cursor is the offset of Kafka consumers.
         self.is_kafka_group: Callable[[str], bool] = lambda _name: False
         #: Held during a pass, to keep the log open.
@@ -150,11 +155,18 @@ class LogTrimmer:
         """The age that a record must reach before time-based retention deletes it."""
         return max(self.limits.ms, self._window_ms)
 
+    @property
+    def has_grown(self) -> bool:
+        """Whether a compacted log has grown so much that it should not wait for its next check."""
+        return self.limits.compacts and self._log.end_lsn - self._checked_lsn >= _GROWTH_BYTES
+
     def reconfigure(self, limits: RetentionLimits, window_ms: int) -> None:
         """Apply changed topic settings, aborting a pass that was planned under the old ones."""
         if (limits, window_ms) != (self.limits, self._window_ms):
             self._outdated, self.checked_ms = True, None
         self.limits, self._window_ms = limits, window_ms
+        if limits.compacts and self._report_growth not in self._committer.listeners:
+            self._committer.listeners.append(self._report_growth)
 
     def stop(self) -> None:
         """Abort the running retention pass at its next step."""
@@ -167,6 +179,7 @@ class LogTrimmer:
         """
         async with self.passing:
             self._outdated, self._upgraded, self.checked_ms = False, upgraded, now_ms
+            self._checked_lsn = self._log.end_lsn
             try:
                 # A stopping partition may already have closed the log.
                 with suppress(Overloaded, CorruptRecord):  # Older segments can go regardless.
@@ -243,6 +256,10 @@ class LogTrimmer:
             return max(0, cut_lsn - self._window_lsn(now_ms))
         except (CorruptRecord, OutOfFiles):
             return 0
+
+    def _report_growth(self) -> None:
+        if self.has_grown and not self.passing.locked():
+            self.on_growth()
 
     def _cursors(self) -> dict[str, int]:
         """Return the first position that each group keeps from deletion; -1 for a missing one."""
