@@ -75,6 +75,7 @@ OTHER = {
     "wheel_size": "64",
     "dedup_cache": "0",
     "memory_budget": "1GiB",
+    "cursor_budget": "32MiB",
     "views_write_buffer": "64KiB",
     "max_connections": "10",
     "max_inflight_bytes": "17MiB",

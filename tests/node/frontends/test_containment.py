@@ -1,5 +1,7 @@
 """All connections together stay within a node's limits, and a healthy client is still served."""
 
+import gc
+import tracemalloc
 from array import array
 
 import pytest
@@ -149,16 +151,31 @@ async def test_subscriptions_are_limited_until_some_end(clock, monkeypatch, scop
         await client.subscribe()
 
 
-async def test_groups_above_the_cursor_limit_open_but_none_is_added(clock, monkeypatch):
+async def test_groups_above_the_cursor_budget_open_but_none_is_added(clock):
     async with topic_broker(clock, partitions=3) as (node, client):
         await client.subscribe("old")
-        monkeypatch.setattr(topic_rules, "CURSORS_PER_NODE_MAX", 2)
         await node.stop()
+        node.settings["cursor_budget_bytes"] = 16 * 1024
         await node.start()
         await client.reconnect()
         await client.subscribe("old")
-        with pytest.raises(InvalidArgument, match="3 cursors"):
+        with pytest.raises(InvalidArgument, match=r"3 cursors.* limit is 2.*cursor_budget"):
             await client.subscribe("new")
+
+
+@pytest.mark.parametrize("mode", ["shared", "fair"])
+async def test_an_open_cursor_takes_no_more_memory_than_the_budget_assumes(clock, mode):
+    async with topic_broker(clock, partitions=20) as (_, client):
+        await client.subscribe("first", mode=mode)
+        tracemalloc.start()
+        try:
+            for n in range(10):
+                await client.subscribe(f"g{n}", mode=mode)
+            gc.collect()
+            nbytes, _ = tracemalloc.get_traced_memory()
+        finally:
+            tracemalloc.stop()
+        assert nbytes < 200 * topic_rules._CURSOR_BYTES
 
 
 def test_repeated_ranges_are_merged():

@@ -9,7 +9,7 @@ import trio
 from chronosdb.client import ChronosError, Conflict, EraseResult, Event, NotFound
 from chronosdb.node.groups import erasure
 from tests.node.backup.support import source
-from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT
+from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT, first_offset
 from tests.node.scrub.support import SCRUB, segments, until
 from tests.support.http_api import everywhere
 from tests.support.in_cluster import cluster
@@ -198,6 +198,19 @@ async def test_copies_that_retention_made_or_makes_are_erased(autojump_clock, er
         assert [e.payload async for e in db.pending("t")] == [b"other"]
 
 
+async def test_a_copy_that_retention_keeps_is_erased(autojump_clock):
+    async with filled(autojump_clock, SHORT) as (node, db):
+        for _ in range(6):
+            await db.publish("t", b"x" * 3000)
+            await node.advance(DAY_MS)
+            await trio.sleep(2)
+        assert first_offset(node) > 3
+        assert holders(node)
+        assert await db.erase("t", key="gone") == EraseResult(1, 1, 0)
+        await finished(db)
+        assert not holders(node)
+
+
 async def test_a_key_with_many_events_takes_several_requests(autojump_clock, monkeypatch):
     monkeypatch.setattr(erasure, "_PAGE_EVENTS", 3)
     async with filled(autojump_clock, {"partitions": 3}) as (_, db):
@@ -205,6 +218,20 @@ async def test_a_key_with_many_events_takes_several_requests(autojump_clock, mon
         monkeypatch.setattr(erasure, "_verified", _slowly(erasure._verified))
         assert await db.erase("t", key="gone", dry_run=True) == EraseResult(12, 1, 0)
         assert await db.erase("t", key="gone") == EraseResult(12, 1, 0)
+
+
+@pytest.mark.soak
+async def test_a_key_with_more_failures_than_a_record_holds_is_erased(autojump_clock):
+    async with broker(autojump_clock, **SOON) as node, node.library() as db:
+        await db.create_topic("t", max_attempts=100)
+        for _ in range(200):
+            await db.publish("t", CANARY, key="gone")
+        async with db.consume("t", group="g", mode="shared") as events:
+            for _ in range(2000):
+                await (await anext(events)).nack(1, CANARY.decode())
+        assert (await db.erase("t", key="gone")).events == 200
+        await finished(db)
+        assert not holders(node)
 
 
 def _slowly(function):

@@ -3,8 +3,10 @@
 import pytest
 import trio
 
-from chronosdb.client import Conflict
+from chronosdb.client import Conflict, InvalidArgument
+from chronosdb.node.groups import outcomes
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.views.outcomes import Outcomes
 from tests.node.groups.test_stories import consume, key_error, outcome
 from tests.node.groups.test_withdrawal import drained, queue_up, withdraw
 from tests.node.metadata.test_feature_level import mixed
@@ -78,3 +80,40 @@ async def test_nothing_new_is_written_before_the_upgrade_is_finalized(autojump_c
             await trio.sleep(3)
             now, letter = await outcome(db), await db.dlq.inspect("t", "a")
             assert (now.state, now.failures, letter.traceback) == ("dead", [], "")
+
+
+async def fail_in_groups(db, count):
+    await queue_up(db, "a")
+    for n in range(count):
+        async with consume(db, f"g{n}") as events:
+            await (await anext(events)).nack(3600, "x" * 1000)
+
+
+async def test_a_story_reads_the_marks_of_all_groups_once(clock, monkeypatch):
+    scans, marks = [], Outcomes.marks
+    async with topic_broker(clock) as (node, _), node.library() as db:
+        await fail_in_groups(db, 5)
+        monkeypatch.setattr(Outcomes, "marks", lambda *args: scans.append(args) or marks(*args))
+        story = await db.story("t", "a")
+        assert [len(one.failures) for one in story.groups] == [1] * 5
+        assert len(scans) == 1
+
+
+async def test_a_story_holds_only_the_newest_failures_of_many_groups(clock, monkeypatch):
+    monkeypatch.setattr(outcomes, "_FAILURE_BYTES", 1500)
+    async with topic_broker(clock) as (node, _), node.library() as db:
+        await fail_in_groups(db, 4)
+        story = await db.story("t", "a")
+        assert [(one.state, len(one.failures)) for one in story.groups] == [
+            ("retrying", count) for count in (0, 0, 1, 1)
+        ]
+
+
+async def test_a_withdrawal_from_more_groups_than_a_record_holds_is_refused(clock):
+    async with topic_broker(clock, **NODE) as (node, _), node.library() as db:
+        await queue_up(db)
+        for n in range(40):
+            await db.create_group("t", f"{n:0200}")
+        with pytest.raises(InvalidArgument, match=r"too many groups \(40\)"):
+            await withdraw(db)
+        assert await drained(db, f"{39:0200}") == "abc"

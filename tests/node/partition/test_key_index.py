@@ -73,6 +73,14 @@ async def test_a_search_reads_only_the_events_of_its_key(autojump_clock, reads, 
             assert sum(reads) == 100
 
 
+async def test_a_search_finds_events_that_the_indexer_has_not_reached(autojump_clock):
+    async with broker(autojump_clock) as node, node.library() as db:
+        await db.create_topic("t")
+        await fill(db, 4, keys=2)
+        assert not rows(node)
+        assert await db.count_pending("t", key="k1") == 2
+
+
 async def test_events_without_a_key_are_never_read_for_the_index(autojump_clock, monkeypatch):
     monkeypatch.setattr(key_index.KeyIndex, "read", None)
     async with broker(autojump_clock, **NODE) as node:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import socket
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
@@ -96,3 +98,21 @@ async def test_closing_the_stream_wakes_a_waiting_reader() -> None:
             with pytest.raises(trio.ClosedResourceError):
                 await use()
         assert served.send_now(b"x") == 0
+
+
+async def test_stalled_lookups_leave_trios_threads_free(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Connections to peers need those threads to resolve their own hosts."""
+    started, answer = threading.Semaphore(0), threading.Event()
+
+    def stalled(*_: object, **__: object) -> list[tuple[object, ...]]:
+        started.release()
+        answer.wait()
+        return [(("192.0.2.1", 0),)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", stalled)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(TcpNetwork().resolve, "app.example")
+        await trio.to_thread.run_sync(started.acquire)
+        borrowed = trio.to_thread.current_default_thread_limiter().borrowed_tokens
+        answer.set()
+    assert borrowed == 0

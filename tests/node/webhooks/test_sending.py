@@ -6,7 +6,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from chronosdb.node.frontends.webhooks import pace, sender
+from chronosdb.node.frontends.webhooks import capacity, pace, sender
 from tests.support.in_process import START_MS
 from tests.support.soak import soak
 from tests.support.webhooks import (
@@ -242,7 +242,7 @@ async def test_the_rate_is_the_groups_and_can_be_changed(clock):
 
 
 async def test_large_events_bound_the_calls_in_progress(clock, monkeypatch):
-    monkeypatch.setattr(sender, "_BYTES_MAX", 2_000_000)
+    monkeypatch.setattr(capacity, "_OWN_BYTES_MAX", 2_000_000)
     async with hooked(clock) as (_, db, net):
         net.receiver.respond = after(1)
         for _ in range(6):
@@ -250,6 +250,57 @@ async def test_large_events_bound_the_calls_in_progress(clock, monkeypatch):
         await db.webhooks.create("t", "g", URL)
         await net.receiver.until(6)
         assert max(call.concurrent for call in net.receiver.calls) == 2
+
+
+async def test_headers_count_towards_the_memory_of_calls(clock, monkeypatch):
+    monkeypatch.setattr(capacity, "_OWN_BYTES_MAX", 20_000)
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = after(1)
+        await db.webhooks.create("t", "g", URL)
+        for n in range(6):
+            await publish(db, 1, f"e{n}", meta={"text": "x" * 2000})
+            await trio.sleep(0.1)
+        assert len(net.receiver.calls) == 2
+        await net.receiver.until(6)
+
+
+async def test_hung_endpoints_leave_memory_for_a_healthy_webhook(clock, monkeypatch):
+    monkeypatch.setattr(capacity, "_TIGHT_BYTES", 4000)
+    monkeypatch.setattr(capacity, "_BYTES_MAX", 12_000)
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = lambda call: 204 if call.target == "/due" else hang(call)
+        await db.webhooks.create("t", "healthy", URL)
+        for name in "abc":
+            await db.webhooks.create("t", name, URL + "/hung")
+        for _ in range(12):
+            await db.publish("t", bytes(1000))
+            await trio.sleep(0.1)
+        await net.receiver.until(12, within_s=1)
+        assert 3 <= len(net.receiver.calls) - 12 <= 6
+
+
+async def test_webhooks_wait_while_their_memory_is_used_up(clock, monkeypatch):
+    monkeypatch.setattr(capacity, "_BYTES_MAX", 1000)
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = after(2)
+        await db.publish("t", bytes(1000))
+        for name in "ab":
+            await db.webhooks.create("t", name, URL)
+            await trio.sleep(0.5)
+        await trio.sleep(4)
+        assert [(call.concurrent, call.status) for call in net.receiver.calls] == [(1, 204)] * 2
+
+
+async def test_webhooks_share_the_calls_of_their_node(clock, monkeypatch, caplog):
+    monkeypatch.setattr(capacity, "CALLS_MAX", 10)
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = hang
+        for name, concurrency in (("a", 2), ("b", 50), ("c", 1000)):
+            await db.webhooks.create("t", name, URL, concurrency=concurrency)
+        await publish(db, 12)
+        await trio.sleep(1)
+        assert [one.status.in_flight for one in await db.webhooks.list()] == [2, 4, 4]
+        assert "each is limited to 4" in caplog.text
 
 
 @pytest.mark.parametrize(("takes_s", "calls"), [(1, 1), (20, 2)])

@@ -497,6 +497,7 @@ def _partition_defaults(config: Config) -> PartitionDefaults:
         cache_bytes=config.record_cache_bytes,
         timer_bytes=config.memory_budget_bytes,
         filter_bytes=config.dedup_cache_bytes,
+        cursor_bytes=config.cursor_budget_bytes,
         wheel_size=config.wheel_size,
         replication=config.replication,
     )

@@ -371,7 +371,7 @@ class Broker:
         if known is not None and known.mode == mode:
             return False
         if known is None:
-            check_cursors(self._metadata.view, topic)
+            check_cursors(self._metadata.view, topic, self._defaults.cursor_bytes)
         command = PutGroup(topic, group, mode)
         require_level(self._metadata.view, required_level(command), f"a {mode} group")
         result = await self._metadata.change(command)

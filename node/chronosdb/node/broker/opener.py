@@ -36,6 +36,7 @@ class PartitionDefaults:
     cache_bytes: int
     timer_bytes: int
     filter_bytes: int
+    cursor_bytes: int
     wheel_size: int
     #: Default replication factor; 0 derives it from the cluster size.
     replication: int = 0

@@ -18,8 +18,9 @@ from chronosdb.wire.units import format_duration
 
 #: The default replication factor in a cluster with at least this many nodes.
 DEFAULT_REPLICATION: Final = 3
-#: A group has a cursor in each partition of its topic, which takes some kilobytes on the leader.
-CURSORS_PER_NODE_MAX: Final = 500_000
+#: A group has a cursor in each partition of its topic. An idle one takes up to 7 KB on the leader,
+#: and 1 KB on a follower.
+_CURSOR_BYTES: Final = 8 * 1024
 
 
 def check_topic(command: CreateTopic, defaults: PartitionDefaults) -> None:
@@ -34,16 +35,17 @@ def check_settings(name: str, settings: Mapping[str, int], defaults: PartitionDe
     policy_for(defaults.retry, name, settings)
 
 
-def check_cursors(view: ClusterView, topic: str) -> None:
-    """Raise InvalidArgument if one more group of `topic` would be too many cursors for the cluster."""
-    topics, most = view.topics, CURSORS_PER_NODE_MAX * max(1, len(view.nodes))
+def check_cursors(view: ClusterView, topic: str, budget_bytes: int) -> None:
+    """Raise InvalidArgument if one more group of `topic` would exceed the nodes' cursor budgets."""
+    nodes = sum(not node.has_left for node in view.nodes.values())
+    topics, most = view.topics, budget_bytes // _CURSOR_BYTES * max(1, nodes)
     if topic not in topics or len(view.groups) < most // MAX_PARTITIONS_PER_TOPIC:
         return
     cursors = sum(topics[name].partitions for name, _ in view.groups)
     if cursors + topics[topic].partitions > most:
         raise InvalidArgument(
             f"the consumer groups have {cursors} cursors, one per partition of their topic, and the"
-            f" limit is {most}; delete unused groups"
+            f" limit is {most}; delete unused groups, or raise the nodes' cursor_budget"
         )
 
 

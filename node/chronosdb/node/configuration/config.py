@@ -359,6 +359,15 @@ class Config:
         low="64B",
         high="1TiB",
     )
+    cursor_budget_bytes: int = setting(
+        "1GiB",
+        SIZE,
+        "Memory for cursors: 8 KiB for each consumer group in each partition of its topic. When it "
+        "runs out, new groups are refused.",
+        key="cursor_budget",
+        low="8KiB",
+        high="1TiB",
+    )
     views_write_buffer_bytes: int = setting(
         "8MiB",
         SIZE,

@@ -24,19 +24,21 @@ from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.erased import key_digest
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.views.event_state import EventState, event_state
+from chronosdb.node.partition.views.outcomes import FAILURES_KEPT
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.raft import TopicInfo
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
+from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.erasure import MAX_LISTED_REPLICAS, ErasePlace
 
 #: A request ends after the first page that it finishes this late.
 _REQUEST_S: Final = 1.0
 _PAGE_EVENTS: Final = 512
+_LSN_BYTES: Final = 9
 _CONCURRENT: Final = 16
 #: The stages of an erasure, as in `ErasePlace`.
 _LETTERS, _EVENTS, _LETTERS_AGAIN, _SOURCES = range(4)
@@ -147,8 +149,11 @@ class Eraser:
                 f"the keys of partition {request.partition} of topic {request.topic!r} are still"
                 f" being indexed ({leader.state.keys.backlog_bytes} bytes of log remain); try again"
             )
-        offsets = await _verified(leader, found.offsets[:_PAGE_EVENTS].tolist(), request.key)
-        following = found.offsets.item(_PAGE_EVENTS) if found.size > _PAGE_EVENTS else None
+        # The record lists the failures of its events in every group.
+        event_bytes = _LSN_BYTES * FAILURES_KEPT * (1 + len(leader.state.groups))
+        size = max(1, min(_PAGE_EVENTS, leader.transaction_bytes // event_bytes))
+        offsets = await _verified(leader, found.offsets[:size].tolist(), request.key)
+        following = found.offsets.item(size) if found.size > size else None
         if request.dry_run or not offsets:
             pending = sum(offset in leader.state.timers.pending for offset in offsets)
             return f.KeyErased(len(offsets), pending, following)
@@ -161,6 +166,11 @@ class Eraser:
             mark for run in positions for mark in leader.state.outcomes.marks(*run, of_all=True)
         )
         failures = sorted({mark.lsn for mark in marks if mark.is_failure})
+        if _LSN_BYTES * len(failures) > leader.transaction_bytes:
+            raise InvalidArgument(
+                f"the key's events have {len(failures)} recorded failures in topic"
+                f" {request.topic!r}, too many for one log record; raise segment_bytes"
+            )
         return f.KeyErased(*await _write(leader, offsets, failures, b""), following)
 
     async def _report(self, _peer: str, request: f.ReportRemoval) -> f.Removal:

@@ -13,7 +13,7 @@ from chronosdb.node.groups.holders import Holders
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
-from chronosdb.node.partition.views.outcomes import Mark
+from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
 from chronosdb.sched import RetryRows
 from chronosdb.wal import OutOfRange
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
@@ -26,6 +26,10 @@ _STATES: Final[dict[int, str]] = {
 }
 #: Beyond this much text in one response, older failures lose their tracebacks.
 _TRACEBACK_BYTES: Final = 2 * 1024 * 1024
+#: Beyond this much of the log, they are left out.
+_FAILURE_BYTES: Final = 8 * 1024 * 1024
+#: The blocks of marks that one request keeps in memory.
+_BLOCKS_KEPT: Final = 4
 
 
 def next_retries(leader: Partition, group: str, start: int, limit: int) -> RetryRows:
@@ -38,18 +42,40 @@ def next_retries(leader: Partition, group: str, start: int, limit: int) -> Retry
 def settled_state(
     leader: Partition, group: str, position: int, marks: Iterable[Mark]
 ) -> str | None:
-    """Return why a group is done with an event, or None if it is not. `marks` are the event's."""
+    """Return why a group is done with an event, or None if it is not. `marks` are its own."""
     outcomes = leader.state.outcomes
     if position in outcomes.withdrawn:
         return "withdrawn"
     if not leader.state.groups[group].cursor.is_settled(position):
         return None
     for mark in marks:
-        if mark.group == group and not mark.is_failure:
+        if not mark.is_failure:
             return _STATES[mark.tag]
     if position < outcomes.start_of(group):
         return "skipped"
     return "acked" if position >= outcomes.known_from else "finished"
+
+
+class MarkReader:
+    """Reads marks for one request. All groups share a block, so it is kept until the log grows."""
+
+    def __init__(self, leader: Partition) -> None:
+        self._leader = leader
+        self._blocks: dict[int, dict[str, list[Mark]]] = {}
+        self._applied_lsn = leader.state.applied_lsn
+
+    async def of(self, group: str, position: int) -> list[Mark]:
+        """Return a group's marks of one position, oldest first. They hold until the next `await`."""
+        marks = (await self._leader.read(self._block, position // BLOCK)).get(group, ())
+        return [mark for mark in marks if mark.start <= position < mark.stop]
+
+    def _block(self, block: int) -> dict[str, list[Mark]]:
+        state = self._leader.state
+        if self._applied_lsn != state.applied_lsn or len(self._blocks) > _BLOCKS_KEPT:
+            self._blocks, self._applied_lsn = {}, state.applied_lsn
+        if block not in self._blocks:
+            self._blocks[block] = by_group(state.outcomes.marks(block * BLOCK, (block + 1) * BLOCK))
+        return self._blocks[block]
 
 
 class OutcomeReader:
@@ -77,12 +103,14 @@ class OutcomeReader:
         return outcome
 
     async def failures(self, lsns: Iterable[int]) -> dict[int, FailedAttempt]:
-        """Read FAILURE records, except those that retention has just deleted."""
+        """Read the newest of these FAILURE records, except those that retention has just deleted."""
         log, newest_first = self._leader.state.index.log, sorted(set(lsns), reverse=True)
 
         def read() -> dict[int, FailedAttempt]:
             found, nbytes = {}, 0
             for lsn in newest_first:
+                if nbytes > _FAILURE_BYTES:
+                    break
                 with suppress(OutOfRange):
                     record = log.read(lsn)
                     note, nbytes = records.read_failure(record), nbytes + len(record.body)
@@ -113,6 +141,6 @@ class OutcomeReader:
         return GroupOutcome(group, "waiting")
 
 
-def failure_lsns(group: str, marks: Iterable[Mark]) -> list[int]:
-    """Return the LSNs of a group's FAILURE records among an event's marks, oldest first."""
-    return [mark.lsn for mark in marks if mark.group == group and mark.is_failure]
+def failure_lsns(marks: Iterable[Mark]) -> list[int]:
+    """Return the LSNs of the FAILURE records among an event's marks in one group, oldest first."""
+    return [mark.lsn for mark in marks if mark.is_failure]

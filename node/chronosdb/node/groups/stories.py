@@ -13,6 +13,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 import numpy as np
+import trio
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
@@ -22,7 +23,13 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.dead_letters import retry_id
 from chronosdb.node.groups.holders import Holders
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
-from chronosdb.node.groups.outcomes import OutcomeReader, failure_lsns, next_retries, settled_state
+from chronosdb.node.groups.outcomes import (
+    MarkReader,
+    OutcomeReader,
+    failure_lsns,
+    next_retries,
+    settled_state,
+)
 from chronosdb.node.partition.partition import Found, Partition
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.firing import Firing
@@ -40,6 +47,8 @@ from chronosdb.wire.messages import REDRIVE_GROUP
 
 #: How often a story follows a dead letter that was retried and failed again.
 _RETRIED_LETTERS_MAX: Final = 32
+#: The groups that a story goes through before other tasks get a turn.
+_STEP_GROUPS: Final = 256
 #: Retries made due by one request, which is one record.
 _RETRY_ROWS: Final = 4096
 _LETTER_STATES: Final = {None: "listed", "skipped": "purged", "withdrawn": "purged"}
@@ -70,24 +79,26 @@ class Stories:
             return m.StoryReply(NO_REQUEST, event)
         stored, row, _ = await leader.events.one(found.offset)
         modes = {info.group: info.mode for info in self._broker.groups(leader.id.topic)}
-        trails, holders = {}, Holders(self._consumers, leader)
-        for name in sorted(leader.state.groups):
-            trails[name] = await self._trail(leader, name, firing.position, stored.batch.key(row))
+        trails, holders, marks = {}, Holders(self._consumers, leader), MarkReader(leader)
+        key = stored.batch.key(row)
+        for n, name in enumerate(sorted(leader.state.groups)):
+            await _pause(n)
+            trails[name] = await self._trail(leader, name, firing.position, key, marks)
             holders.add(name, _positions(trails[name].positions[-1:]))
         await holders.inquire()
         reader, told = OutcomeReader(leader, holders, self._clock.now_ms()), []
-        marks = {
-            position: leader.state.outcomes.marks(position, position + 1)
-            for position in {at for trail in trails.values() for at in trail.positions}
-        }
-        for name, (positions, letter_state) in trails.items():
+        for n, (name, (positions, letter_state)) in enumerate(trails.items()):
+            await _pause(n)
+            lsns = []
+            for position in positions:
+                last = await marks.of(name, position)
+                lsns += failure_lsns(last)
             if name in leader.state.groups:
                 expires_ms = stored.batch.expires(row) if len(positions) == 1 else None
-                outcome = reader.outcome(name, positions[-1], expires_ms, marks[positions[-1]])
+                outcome = reader.outcome(name, positions[-1], expires_ms, last)
                 if modes.get(name) == KAFKA_MODE:  # It has only its committed offset.
                     is_done = leader.state.groups[name].cursor.is_settled(firing.position)
                     outcome = m.GroupOutcome(name, "acked" if is_done else "waiting")
-                lsns = [lsn for at in positions for lsn in failure_lsns(name, marks[at])]
                 told.append((replace(outcome, letter_state=letter_state), lsns[-FAILURES_KEPT:]))
         is_withdrawn = firing.position in leader.state.outcomes.withdrawn
         return m.StoryReply(
@@ -95,13 +106,13 @@ class Stories:
         )
 
     async def _trail(
-        self, leader: Partition, group: str, position: int, key: bytes | None
+        self, leader: Partition, group: str, position: int, key: bytes | None, marks: MarkReader
     ) -> _Trail:
         positions = [position]
-        while (saved := leader.state.groups.get(group)) is not None:
-            marks = leader.state.outcomes.marks(position, position + 1)
-            if settled_state(leader, group, position, marks) != "dead":
-                break
+        while True:
+            own, saved = await marks.of(group, position), leader.state.groups.get(group)
+            if saved is None or settled_state(leader, group, position, own) != "dead":
+                return _Trail(positions, None)
             letter = await self._letter(
                 leader, letter_id(leader, group, saved.since_ms, position), key
             )
@@ -111,7 +122,6 @@ class Stories:
             if (firing := await _firing(leader, retried)) is None:
                 return _Trail(positions, letter.state)
             positions.append(position := firing.position)
-        return _Trail(positions, None)
 
     async def _letter(self, leader: Partition, name: bytes, key: bytes | None) -> LetterFound:
         with suppress(ChronosError):  # The story can be told without the dead-letter topic.
@@ -132,14 +142,16 @@ class Stories:
         await holders.inquire()
         reader = OutcomeReader(leader, holders, self._clock.now_ms())
         events = [(page, i) for page in pages for i in range(page.batch.count)]
-        rows, told, columns = [], [], array("q")
-        for n, (page, i) in enumerate(events if group in leader.state.groups else ()):
-            marks = leader.state.outcomes.marks(positions[n], positions[n] + 1)
-            outcome = reader.outcome(group, positions[n], page.batch.expires(i), marks)
+        rows, told, columns, marks = [], [], array("q"), MarkReader(leader)
+        for n, (page, i) in enumerate(events):
+            own = await marks.of(group, positions[n])
+            if group not in leader.state.groups:
+                break
+            outcome = reader.outcome(group, positions[n], page.batch.expires(i), own)
             states = (request.state,) if request.state else ("running", "retrying")
             if outcome.state in states and due.offsets.item(n) not in leader.state.erasures.offsets:
                 rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))
-                told.append((outcome, failure_lsns(group, marks)[-1:]))
+                told.append((outcome, failure_lsns(own)[-1:]))
                 columns.extend((positions[n], due.offsets.item(n), page.published_at(i)))
         return m.GroupEventsPage(
             NO_REQUEST,
@@ -173,8 +185,13 @@ class Stories:
         if found is None or (firing := await _firing(leader, found)) is None:
             return None
         stored, row, _ = await leader.events.one(found.offset)
-        trail = await self._trail(leader, group, firing.position, stored.batch.key(row))
-        return trail.positions[-1]
+        key, marks = stored.batch.key(row), MarkReader(leader)
+        return (await self._trail(leader, group, firing.position, key, marks)).positions[-1]
+
+
+async def _pause(done: int) -> None:
+    if done and done % _STEP_GROUPS == 0:
+        await trio.lowlevel.checkpoint()
 
 
 async def _firing(leader: Partition, found: Found | None) -> Firing | None:
@@ -188,9 +205,9 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
     if found is None or (firing := await _firing(leader, found)) is None:
         return LetterFound(None)
     stored, row, _ = await leader.events.one(found.offset)
+    marks = await MarkReader(leader).of(REDRIVE_GROUP, firing.position)
     if (group := leader.state.groups.get(REDRIVE_GROUP)) is None:
         return LetterFound("listed")
-    marks = leader.state.outcomes.marks(firing.position, firing.position + 1)
     state = settled_state(leader, REDRIVE_GROUP, firing.position, marks)
     place = leader.id.partition, firing.position, stored.published_at(row)
     name = retry_id(request.letter_id, place, group.since_ms)

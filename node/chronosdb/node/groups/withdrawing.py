@@ -19,6 +19,7 @@ from chronosdb.node.partition.withdrawal import Plan
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.routing import Outcome
 
 #: The positions that one request examines, times the number of groups: this bounds its record.
@@ -105,6 +106,11 @@ class Withdrawer:
             plan = leader.withdrawals.plan(
                 positions, lambda name: own.get(name, policy).ack_timeout_ms, kafka
             )
+            if plan.nbytes > leader.transaction_bytes:
+                raise InvalidArgument(
+                    f"topic {topic!r} has too many groups ({len(groups)}) for a withdrawal, which"
+                    f" must fit into {leader.transaction_bytes} bytes; delete unused groups"
+                )
             if dry_run:
                 for name, buffered in holders.unstarted(positions):
                     plan.by_group.setdefault(name, RunSet()).add(*buffered)

@@ -20,7 +20,7 @@ import trio
 
 from chronosdb.node.partition.dispatcher import Dispatcher
 from chronosdb.node.partition.stored.records import Run, SettleReason
-from chronosdb.node.partition.views.outcomes import Mark
+from chronosdb.node.partition.views.outcomes import Mark, by_group
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
@@ -30,6 +30,8 @@ from chronosdb.sched import GroupQueue, RunSet
 from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
 
 _RUNS_PER_RECORD: Final = 4096
+#: A group's part of a record, besides its name and its runs.
+_PART_BYTES: Final = 20
 _WITHOUT_HANDLER: Final = {SettleReason.EXPIRED, SettleReason.PURGED, SettleReason.WITHDRAWN}
 
 
@@ -43,6 +45,12 @@ class Plan:
     by_group: dict[str, RunSet] = field(default_factory=dict)
     #: Those that some group had given up before.
     earlier: RunSet = field(default_factory=RunSet)
+
+    @property
+    def nbytes(self) -> int:
+        """The most that its record takes."""
+        parts = [("", self.everywhere), *self.by_group.items()]
+        return sum(_PART_BYTES + len(name.encode()) + 16 * len(runs) for name, runs in parts)
 
 
 class Withdrawals:
@@ -99,13 +107,13 @@ class Withdrawals:
         """
         edges, outcomes = positions.edges().tolist(), self._state.outcomes
         marks = outcomes.marks(edges[0], edges[-1])
-        plan = Plan(RunSet() if exempt else positions.copy())
+        plan, own = Plan(RunSet() if exempt else positions.copy()), by_group(marks)
         for name in sorted(self._state.groups.keys() - exempt):
             fresh = _common(positions, self.untouched(name, edges[0], edges[-1]))
             self._check_leases(name, fresh, ack_timeout_ms(name))
             if fresh:
                 plan.by_group[name] = fresh
-            unstarted = RunSet([*fresh, *_unstarted(name, marks)])
+            unstarted = RunSet([*fresh, *_unstarted(own.get(name, ()))])
             if start := outcomes.start_of(name):
                 unstarted.add(0, start)
             plan.everywhere = _common(plan.everywhere, unstarted)
@@ -127,8 +135,8 @@ class Withdrawals:
             self._dispatcher.wake()
             done.set(error)
 
-        by_group = [(name, groups[name], runs) for name, runs in plan.by_group.items()]
-        self._committer.submit(proposals.withdraw(plan.everywhere, by_group, written))
+        parts = [(name, groups[name], runs) for name, runs in plan.by_group.items()]
+        self._committer.submit(proposals.withdraw(plan.everywhere, parts, written))
         self._writing = plan, done
         for name, queue in queues.items():
             if queue is not None:
@@ -168,9 +176,8 @@ def _give_up(queue: GroupQueue, runs: Iterable[Run]) -> None:
         queue.ack(start, stop, stop)
 
 
-def _unstarted(name: str, marks: Iterable[Mark]) -> RunSet:
-    """Return the positions that a group has settled without an attempt."""
-    own = [mark for mark in marks if mark.group == name]
+def _unstarted(own: Collection[Mark]) -> RunSet:
+    """Return the positions that a group with these marks has settled without an attempt."""
     runs = RunSet(mark[1:3] for mark in own if mark.tag in _WITHOUT_HANDLER)
     for mark in own:
         if mark.is_failure:

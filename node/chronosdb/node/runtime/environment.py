@@ -9,11 +9,13 @@ from __future__ import annotations
 import faulthandler
 import logging
 import random
+import socket
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
+from functools import partial
 from pathlib import Path
-from typing import Protocol, TypeVar, TypeVarTuple
+from typing import Final, Protocol, TypeVar, TypeVarTuple
 
 import trio
 from typing_extensions import override
@@ -32,6 +34,9 @@ logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
+
+#: The threads that `resolve` may use.
+_LOOKUPS_MAX: Final = 64
 
 Listeners = Sequence[trio.abc.Listener[Stream]]
 
@@ -103,6 +108,10 @@ def advertised_address(listener: object, configured: str) -> str:
 class TcpNetwork(Network):
     """The network implementation that uses real TCP sockets."""
 
+    def __init__(self) -> None:
+        #: Apart from trio's, so that stalled lookups for users cannot keep a node from its peers.
+        self._lookups = trio.CapacityLimiter(_LOOKUPS_MAX)
+
     @override
     async def listen(self, host: str, port: int) -> Listeners:
         return [TcpListener(one) for one in await open_listeners(host, port)]
@@ -117,7 +126,8 @@ class TcpNetwork(Network):
 
     @override
     async def resolve(self, host: str) -> list[str]:
-        found = await trio.socket.getaddrinfo(host, None, type=trio.socket.SOCK_STREAM)
+        lookup = partial(socket.getaddrinfo, host.encode(), None, type=socket.SOCK_STREAM)
+        found = await trio.to_thread.run_sync(lookup, abandon_on_cancel=True, limiter=self._lookups)
         return list(dict.fromkeys(str(address[0]) for *_, address in found))
 
 

@@ -127,11 +127,7 @@ class _Link(httpcore.AsyncNetworkStream):
     @override
     async def read(self, max_bytes: int, timeout: float | None = None) -> bytes:
         if self._unsent:
-            request, self._unsent = b"".join(self._unsent), []
-            sent = self._stream.send_now(request) if isinstance(self._stream, Stream) else 0
-            if sent < len(request):
-                with suppress(*_BROKEN):  # An endpoint may respond before it has read everything.
-                    await self._stream.send_all(memoryview(request)[sent:])
+            await self._flush()
         if self.received >= _RESPONSE_BYTES_MAX:
             raise NoResponse(f"response headers over {_RESPONSE_BYTES_MAX} bytes")
         try:
@@ -146,6 +142,13 @@ class _Link(httpcore.AsyncNetworkStream):
         with trio.CancelScope(shield=True):
             await trio.aclose_forcefully(self._stream)
 
+    async def _flush(self) -> None:
+        request, self._unsent = b"".join(self._unsent), []
+        sent = self._stream.send_now(request) if isinstance(self._stream, Stream) else 0
+        if sent < len(request):
+            with suppress(*_BROKEN):  # An endpoint may respond before it has read everything.
+                await self._stream.send_all(memoryview(request)[sent:])
+
 
 class Connections:
     """Posts requests over reused connections. It follows no redirect and uses no proxy."""
@@ -154,7 +157,7 @@ class Connections:
         self._dialer = dialer
         #: The most recently used is last.
         self._idle = deque[_Link]()
-        #: A lookup takes one of trio's shared threads, so a stalled name server gets only one.
+        #: All webhooks share the threads for lookups, so a stalled name server gets only one.
         self._resolving = trio.Lock()
 
     async def post(

@@ -42,6 +42,11 @@ class Delivery(NamedTuple):
     meta: bytes
     payload: bytes
 
+    @property
+    def nbytes(self) -> int:
+        """The most that its content takes during a call. Escaping can make headers six times larger."""
+        return len(self.payload) + 7 * len(self.meta) + 4 * len(self.key or b"")
+
 
 def deliveries(frame: m.Deliver) -> Iterator[Delivery]:
     """Yield the events of a frame."""

@@ -13,6 +13,7 @@ from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Pull
 from chronosdb.node.api.service import Session
 from chronosdb.node.api.webhooks.targets import GONE_REASON, Target
 from chronosdb.node.frontends.webhooks import pace
+from chronosdb.node.frontends.webhooks.capacity import CallMemory
 from chronosdb.node.frontends.webhooks.connections import Connections, Dialer, NoResponse, NotSent
 from chronosdb.node.frontends.webhooks.leases import Leases, Settlement
 from chronosdb.node.frontends.webhooks.request import Delivery, deliveries, request_headers
@@ -26,8 +27,7 @@ from chronosdb.wire.limits import MAX_REASON_CHARS
 logger = logging.getLogger(__name__)
 
 _WAIT_MS: Final = 30_000
-#: No event is pulled while the calls in progress hold this many bytes, or this many await an ack.
-_BYTES_MAX: Final = 16 * 1024 * 1024
+#: No event is pulled while this many await an ack.
 _UNSETTLED_MAX: Final = 2 * MAX_PULL_EVENTS
 #: A stopping sender waits this long for a pull, for its calls, and for their acks.
 _PULL_GRACE_S: Final = 0.25
@@ -48,7 +48,9 @@ class _Call(NamedTuple):
 class Sender:
     """Delivers one group's events to its endpoint, as an ordinary pulling member."""
 
-    def __init__(self, target: Target, session: Session, dialer: Dialer, env: Environment) -> None:
+    def __init__(
+        self, target: Target, session: Session, dialer: Dialer, memory: CallMemory, env: Environment
+    ) -> None:
         #: The finished calls by outcome.
         self.calls = Counter(delivered=0, rejected=0, unavailable=0)
         self.in_flight = 0
@@ -58,6 +60,7 @@ class Sender:
         self._connections = Connections(dialer)
         self._env = env
         self._pace = pace.Pace(target.concurrency)
+        self._memory = memory
         self._bytes = 0
         self._last_success_ms: int | None = None
         self._last_failure_ms: int | None = None
@@ -125,23 +128,27 @@ class Sender:
                     await self._changed.wait()
                 continue
             try:
-                frames = await self._session.pull(request, self._room)
+                self._start_calls(await self._session.pull(request, self._room), calls)
             except ChronosError as error:
                 self._note_error(f"cannot read the group's events: {error}")
                 await trio.sleep(backoff.next_s())
-                continue
-            backoff.reset()
-            for frame in frames:
-                for event in deliveries(frame):
-                    self._leases.hold(event.partition, event.lease, frame.lease_ms)
-                    self.in_flight += 1
-                    self._bytes += len(event.payload)
-                    calls.start_soon(self._deliver, event)
+            else:
+                backoff.reset()
+
+    def _start_calls(self, frames: list[m.Deliver], calls: trio.Nursery) -> None:
+        for frame in frames:
+            for event in deliveries(frame):
+                self._leases.hold(event.partition, event.lease, frame.lease_ms)
+                self.in_flight += 1
+                self._bytes += event.nbytes
+                self._memory.add(event.nbytes)
+                calls.start_soon(self._deliver, event)
 
     def _room(self) -> int:
         """Return the number of calls that may start now."""
-        is_full = self._bytes >= _BYTES_MAX or self._leases.unsettled >= _UNSETTLED_MAX
-        if is_full or self._stopping or self.target.paused:
+        if self._leases.unsettled >= _UNSETTLED_MAX or self._stopping or self.target.paused:
+            return 0
+        if not self._memory.has_room(self._bytes, self._changed.set):
             return 0
         return max(self._pace.allowed(trio.current_time()) - self.in_flight, 0)
 
@@ -150,9 +157,10 @@ class Sender:
         try:
             settlement = await self._call(event)
         finally:
-            self._leases.settle(event.partition, event.lease, settlement)
             self.in_flight -= 1
-            self._bytes -= len(event.payload)
+            self._bytes -= event.nbytes
+            self._memory.add(-event.nbytes)
+            self._leases.settle(event.partition, event.lease, settlement)
             self._changed.set()
 
     async def _call(self, event: Delivery) -> Settlement:

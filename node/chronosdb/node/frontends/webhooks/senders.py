@@ -10,6 +10,7 @@ import trio
 
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.webhooks.targets import Key, Target
+from chronosdb.node.frontends.webhooks.capacity import CALLS_MAX, CallMemory, concurrency_max
 from chronosdb.node.frontends.webhooks.connections import Dialer
 from chronosdb.node.frontends.webhooks.sender import Sender
 from chronosdb.node.monitoring.metric import Metric
@@ -31,6 +32,8 @@ class Senders:
         self._targets.sender_status = self._status
         self._dialer = Dialer(env.network, self._targets.destinations, tls)
         self._env = env
+        self._memory = CallMemory()
+        self._concurrency_max = CALLS_MAX
         #: The senders that have not been told to stop.
         self._senders: dict[Key, Sender] = {}
         self._following = trio.CancelScope()
@@ -67,7 +70,17 @@ class Senders:
     def _apply(self, targets: dict[Key, Target], nursery: trio.Nursery) -> None:
         for key in [key for key in self._senders if key not in targets]:
             self._senders.pop(key).stop()
-        for key, target in targets.items():
+        self._memory.senders = len(targets)
+        cap = concurrency_max([target.concurrency for target in targets.values()])
+        if cap < self._concurrency_max:
+            logger.warning(
+                "this node's webhooks may make %d calls at once in all, so each is limited to %d",
+                CALLS_MAX,
+                cap,
+            )
+        self._concurrency_max = cap
+        for key, wanted in targets.items():
+            target = wanted._replace(concurrency=min(wanted.concurrency, cap))
             if key in self._senders:
                 self._senders[key].update(target)
             else:
@@ -75,7 +88,7 @@ class Senders:
 
     def _add(self, key: Key, target: Target) -> Sender:
         session = self._service.webhook_session()
-        self._senders[key] = Sender(target, session, self._dialer, self._env)
+        self._senders[key] = Sender(target, session, self._dialer, self._memory, self._env)
         return self._senders[key]
 
     async def _run_sender(self, key: Key, sender: Sender) -> None:

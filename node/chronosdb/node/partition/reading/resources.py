@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from typing import Final
@@ -100,7 +99,8 @@ class PageBuffer:
 
     def __init__(self, resources: ReadResources) -> None:
         self._resources = resources
-        self.pages: deque[BufferedPage] = deque()
+        #: Not a deque, which is ten times larger when empty: each open cursor has two buffers.
+        self.pages: list[BufferedPage] = []
 
     def extend(self, pages: Iterable[Page], due: Due, keys: Int64s) -> int:
         """Buffer batches of events with their due times; return the number of events added."""
@@ -116,7 +116,7 @@ class PageBuffer:
 
     def drop_first(self) -> None:
         """Free the oldest buffered batch of events."""
-        self._resources.resized(self, -self.pages.popleft().nbytes)
+        self._resources.resized(self, -self.pages.pop(0).nbytes)
 
     def clear(self) -> None:
         """Free all buffered batches of events."""

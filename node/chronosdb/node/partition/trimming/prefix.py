@@ -27,6 +27,8 @@ from chronosdb.wire.errors import Conflict, Overloaded
 
 #: Bytes read per step; small enough that the reading thread does not stall the event loop.
 STEP_BYTES: Final = 256 * 1024
+#: Each step waits for a turn of the event loop, and a compaction must keep up with publishers.
+_COMPACTION_STEP_BYTES: Final = 4 * 1024 * 1024
 #: MOVE records processed per batch.
 _MOVES: Final = 1024
 
@@ -55,6 +57,7 @@ class Prefix:
         self._log = log
         self._budget = budget
         self._stop_lsn = stop_lsn
+        self._step_bytes = STEP_BYTES
         self._cancelled = cancelled
         #: Offsets that need no carrying: they ended before `stop_lsn` or are already in a load.
         self._done = PendingSet()
@@ -74,8 +77,9 @@ class Prefix:
         self.cancels = PendingSet()
 
     def keep(self, offsets: Int64s) -> None:
-        """Have `loads` include these events, although they have fired."""
+        """Have `loads` include these events, although they have fired, and take larger steps."""
         self._survivors.add_many(offsets)
+        self._step_bytes = _COMPACTION_STEP_BYTES
 
     def loads(self) -> Iterator[Load | None]:
         """Yield batches of the events to copy out of the expired segments. Call only once.
@@ -165,13 +169,13 @@ class Prefix:
     def _steps(self) -> Iterator[Record | None]:
         """Yield the records of the expired segments.
 
-        After every STEP_BYTES bytes, also yield None to give the caller a chance to pause.
+        After every step, also yield None to give the caller a chance to pause.
         """
         nbytes = 0
         for record in records.flatten(self._log.scan(self._log.start_lsn, self._stop_lsn)):
             yield record
             nbytes += record.next_lsn - record.lsn
-            if nbytes >= STEP_BYTES:
+            if nbytes >= self._step_bytes:
                 nbytes = 0
                 yield None
 
@@ -182,7 +186,8 @@ class Prefix:
             due_ms = np.frombuffer(batch.due, np.int64)
             runs = [Run(record.offset, record.ts_ms, batch, due_ms, 0, batch.count)]
         elif record.kind == Kind.CARRY:
-            runs = Carry(record).runs()
+            carry = Carry(record)
+            runs = carry.runs() if _outside(done, carry.offsets).any() else []
         else:
             return
         for run in runs:

@@ -48,6 +48,14 @@ class Mark(NamedTuple):
         return self.tag >= _FAILURE_TAG
 
 
+def by_group(marks: Iterable[Mark]) -> dict[str, list[Mark]]:
+    """Split marks by their group, keeping their order."""
+    groups: dict[str, list[Mark]] = {}
+    for mark in marks:
+        groups.setdefault(mark.group, []).append(mark)
+    return groups
+
+
 class _Head(msgspec.Struct, frozen=True, array_like=True):
     births: dict[str, tuple[int, int]]
     withdrawn: bytes
