@@ -33,9 +33,9 @@ def record(value=b"v", *, key=None, timestamp=1234, headers=(), **chronos):
     return timestamp, key, value, [*headers, *own]
 
 
-def record_batch(*records, codec=0, sequence=None, epoch=0, transactional=False):
+def record_batch(*records, codec=0, sequence=None, epoch=0, producer_id=7, transactional=False):
     """Encode records with aiokafka's codec. A `sequence` makes the producer idempotent."""
-    producer = (-1, -1, -1) if sequence is None else (7, epoch, sequence)
+    producer = (-1, -1, -1) if sequence is None else (producer_id, epoch, sequence)
     builder = DefaultRecordBatchBuilder(2, codec, transactional, *producer, 2**30)
     for offset, one in enumerate(records):
         builder.append(offset, *one)

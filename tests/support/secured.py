@@ -81,6 +81,8 @@ def _gives(grants, verb, kind):
     held = {grant.removesuffix(":*") for grant in grants if grant.endswith(":*")}
     if "role:admin" in grants or kind == "session" or (verb, kind) == ("describe", "cluster"):
         return True
+    if kind == "any_topic":
+        return any(grant.startswith(f"{verb}:") for grant in grants)
     if kind == "accounts":
         return False
     if (verb, kind) == ("read", "schedule"):

@@ -10,10 +10,11 @@ import msgspec
 import numpy as np
 import pytest
 
-from chronosdb.node.partition.stored import records, relay_records
+from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.keep import Keep
+from chronosdb.node.partition.stored.producer_records import Identity, Producer, Status
 from chronosdb.node.partition.stored.records import (
     FailureNote,
     GroupSnapshot,
@@ -50,6 +51,7 @@ def example_records() -> list[Draft]:
     second = T_MS + 1000
     target, serial = LogName("t", 8, 0), relay_records.Serial(1, 2, 0)
     runs, error = records.pack_runs([(0, 1)]), ErrorTrace("E", "f:1", "")
+    offset = relay_records.KafkaEntry(LogName("t", 8, 0), b"", b"", records.Group("g", 5))
     moved = due({2: T_MS + 9000})
     return [
         records.epoch_start("n1", T_MS, 1),
@@ -72,6 +74,10 @@ def example_records() -> list[Draft]:
         records.erase(records.Erasure((2).to_bytes(8, "little"), [], b""), second, 1),
         Keep(0, 2, 2, 0, None, np.array([1, 0, second, second]).tobytes()).draft(second, 1),
         records.log_start(1, second, 1),
+        producer_records.producers(
+            {b"p": Producer(Identity(7, 0), None, 99, Status.OPEN, 1)}, second, 1
+        ),
+        producer_records.hold(b"p", [offset], second, 1),
         records.seal(second, 1),
     ]
 

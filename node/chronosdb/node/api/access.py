@@ -57,6 +57,8 @@ class Kind(StrEnum):
     """The type of a resource."""
 
     TOPIC = auto()
+    #: At least one topic, which need not exist.
+    ANY_TOPIC = auto()
     GROUP = auto()
     SCHEDULE = auto()
     CLUSTER = auto()

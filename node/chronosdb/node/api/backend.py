@@ -6,6 +6,7 @@ from dataclasses import dataclass
 
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
+from chronosdb.node.api.kafka_transactions import KafkaTransactions
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.api.webhooks.admin import WebhookAdmin
@@ -55,6 +56,7 @@ class Backend:
     controls: ControlAdmin
     coordinator: Coordinator
     offsets: OffsetStore
+    kafka_transactions: KafkaTransactions
     letters: DeadLetters
     stories: Stories
     withdrawer: Withdrawer

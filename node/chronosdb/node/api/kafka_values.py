@@ -1,4 +1,4 @@
-"""The types that a front end needs for the operations on Kafka groups."""
+"""The types that a front end needs for the operations on Kafka groups and transactions."""
 
 from chronosdb.node.groups.kafka.values import (
     NO_GENERATION,
@@ -9,6 +9,7 @@ from chronosdb.node.groups.kafka.values import (
     Join,
     State,
 )
+from chronosdb.node.partition.stored.producer_records import Identity
 from chronosdb.node.peers.fanout_messages import OFFSET_METADATA_CHARS_MAX, Offset
 
 __all__ = [
@@ -18,6 +19,7 @@ __all__ = [
     "Caller",
     "Description",
     "GroupError",
+    "Identity",
     "Join",
     "Offset",
     "State",

@@ -1,4 +1,4 @@
-"""The steps of a Kafka produce that follow the commit of its batch."""
+"""The checks of a Kafka producer's batch, and the steps that follow its commit."""
 
 from __future__ import annotations
 
@@ -7,20 +7,53 @@ from typing import Final
 
 import numpy as np
 
+from chronosdb.node.api.access import Action, Needs, Permission
+from chronosdb.node.api.resources import on_topic
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.reader import Fired, decode
-from chronosdb.node.partition.writing.produce import OutOfSequence, Sequenced, StaleProducer
+from chronosdb.node.partition.writing.produce import (
+    OutOfSequence,
+    ProducedBatch,
+    Sequenced,
+    StaleProducer,
+)
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import Effects
+from chronosdb.wire.effects import Effects, Verb
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.limits import MAX_KAFKA_KEY_BYTES
 
-__all__ = ["OutOfSequence", "Sequenced", "StaleProducer", "cancel_elsewhere", "first_position"]
+__all__ = [
+    "OutOfSequence",
+    "Sequenced",
+    "StaleProducer",
+    "cancel_elsewhere",
+    "change_to_cancel",
+    "first_position",
+    "produced_effects",
+]
 
 _CONCURRENT_CANCELS: Final = 32
+
+
+def change_to_cancel(
+    session: object, topic: str, _index: int, _batch: bytes, verbs: bytes, *_: object, **__: object
+) -> Needs:
+    """Return the permission that a batch needs besides `publish`."""
+    return (Permission(Action.CHANGE, on_topic(session, topic)),) if Verb.CANCEL in verbs else ()
+
+
+def produced_effects(batch: bytes, verbs: bytes) -> Effects:
+    """Decode and check a batch with one `Verb` per event. Raises ChronosError."""
+    events = ProducedBatch(batch)
+    if not len(verbs) == verbs.count(Verb.PUBLISH) + verbs.count(Verb.CANCEL) == events.count:
+        raise InvalidArgument("each event must be either published or cancelled")
+    events.check_limits(MAX_KAFKA_KEY_BYTES)
+    return Effects(verbs, events)
 
 
 async def first_position(partition: Partition, offset: int, count: int) -> int | None:

@@ -20,6 +20,11 @@ def on_named_topic(_: object, name: str, *_args: object, **_kwargs: object) -> R
     return Resource(Kind.TOPIC, name)
 
 
+def on_any_topic(*_args: object, **_kwargs: object) -> Resource:
+    """Return the resource that a grant on any topic covers."""
+    return Resource(Kind.ANY_TOPIC, "*")
+
+
 def on_group(_: object, topic: str, group: str, *_args: object, **_kwargs: object) -> Resource:
     """Return the consumer group in the `topic` and `group` arguments."""
     return Resource(Kind.GROUP, topic, group)

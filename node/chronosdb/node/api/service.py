@@ -30,6 +30,7 @@ from chronosdb.node.api.operations.erasure import ErasureOperations
 from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
 from chronosdb.node.api.operations.kafka_groups import KafkaGroupOperations
+from chronosdb.node.api.operations.kafka_transactions import KafkaTransactionOperations
 from chronosdb.node.api.operations.pending import PendingOperations
 from chronosdb.node.api.operations.positions import PositionOperations
 from chronosdb.node.api.operations.replays import ReplayOperations
@@ -58,6 +59,7 @@ class Session(
     TopicOperations,
     GroupOperations,
     KafkaGroupOperations,
+    KafkaTransactionOperations,
     ScheduleOperations,
     WebhookOperations,
     ClusterOperations,

@@ -15,6 +15,7 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
+from chronosdb.node.api.kafka_transactions import KafkaTransactions
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.service import Service
@@ -289,7 +290,7 @@ class Node:
             mode.fanout.me, broker, mode.metadata, backend.consumers, agenda=senders, clock=clock
         )
         _install_hooks(broker.hooks, backend, settings, steering, server)
-        return [retention.run, settings.run, steering.run]
+        return [retention.run, settings.run, steering.run, backend.kafka_transactions.run]
 
     async def _listen(self) -> Listeners:
         """Bind the native and Kafka client ports, and return the native listeners."""
@@ -369,15 +370,18 @@ class Node:
         webhooks = self._webhooks.admin(mode, broker, groups, controls, accounts)
         admin = mode.administration()
         admin.overview.add_check(webhooks.targets.problems)
+        locator = Locator(broker, metadata, fanout)
+        offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
         return Backend(
             broker,
             metadata,
-            Transactions(broker, Locator(broker, metadata, fanout), env.clock.now_ms),
+            Transactions(broker, locator, env.clock.now_ms),
             consumers,
             groups,
             controls,
             coordinator,
-            OffsetStore(broker, metadata, fanout, consumers, coordinator),
+            offsets,
+            KafkaTransactions(env, broker, locator, offsets),
             DeadLetters(broker, consumers, metadata),
             Stories(broker, consumers, env.clock),
             Withdrawer(broker, consumers),
@@ -439,6 +443,7 @@ def _install_hooks(
 
     def led(partition: Partition) -> None:
         backend.broker.relay.watch(partition)
+        backend.kafka_transactions.watch(partition)
         settings.add(partition)
         steering.led(partition)
         backend.consumers.led(partition)

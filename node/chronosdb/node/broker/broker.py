@@ -53,6 +53,10 @@ T = TypeVar("T")
 
 #: Logs the transactions that have no input event. It holds no events.
 TRANSACTION_TOPIC: Final = "_transactions"
+#: Logs Kafka transactions, with a copy of their records. It holds no events either.
+KAFKA_TRANSACTION_TOPIC: Final = "_kafka_transactions"
+#: As long as a transaction can last, so that every repeated batch is recognized.
+_KAFKA_TRANSACTION_WINDOW_MS: Final = 3_600_000
 
 
 class Broker:
@@ -272,11 +276,17 @@ class Broker:
 
     async def transaction_topic(self) -> TopicInfo:
         """Return the topic for transactions without an input event, creating it if necessary."""
+        return await self._internal_topic(TRANSACTION_TOPIC, self._defaults.commit.dedup_window_ms)
+
+    async def kafka_transaction_topic(self) -> TopicInfo:
+        """Return the topic for Kafka transactions, creating it if necessary."""
+        return await self._internal_topic(KAFKA_TRANSACTION_TOPIC, _KAFKA_TRANSACTION_WINDOW_MS)
+
+    async def _internal_topic(self, name: str, window_ms: int) -> TopicInfo:
         with suppress(NotFound):
-            return await self.lookup(partial(self.topic, TRANSACTION_TOPIC))
-        window_ms = self._defaults.commit.dedup_window_ms
+            return await self.lookup(partial(self.topic, name))
         settings = {"retention_ms": window_ms, "dedup_window_ms": window_ms}
-        return (await self.create_topic(TRANSACTION_TOPIC, 1, settings))[0]
+        return (await self.create_topic(name, 1, settings))[0]
 
     async def update_topic(
         self,

@@ -23,6 +23,7 @@ from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.relay_records import (
     NO_SERIAL,
     Entry,
+    KafkaEntry,
     Numbered,
     Serial,
     leading,
@@ -31,6 +32,7 @@ from chronosdb.node.partition.writing import failed_effects
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import fanout_messages as f
+from chronosdb.node.peers.kafka_messages import Item, RelayItems
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.node.runtime.locks import KeyedLock
@@ -109,6 +111,19 @@ class Relay:
                 lane.awaited.set()
                 await lane.progress.wait()
 
+    def has_applied(self, source: Partition, target: LogName, serial: Serial) -> bool:
+        """Tell whether a target is known to have applied an entry of the source's outbox."""
+        lane = self._lanes.get((source, target))
+        return not source.state.outbox.has(target, serial) or bool(lane and lane.applied >= serial)
+
+    async def receive(
+        self, partition: Partition, source: bytes, entries: Sequence[Numbered]
+    ) -> Serial:
+        """Apply a source's entries for one partition, and return the last serial applied."""
+        for target in {entry.target for _, entry in entries}:
+            self._topic_of(target)
+        return await router.await_callback_in_time(partial(partition.receive, source, entries))
+
     def is_relaying(self, topic: str) -> bool:
         """Tell whether this node's partitions of a topic hold effects for other topics."""
         return any(source.id.topic == topic != target.topic for source, target in self._lanes)
@@ -167,7 +182,7 @@ class Relay:
             newest, began_s = lane.queue[-1][0], trio.current_time()
             if (topic := await self._resolve(lane.target)) is None:
                 lane.failing = False
-                await _confirm(lane, entries[-1][0], [entry for _, entry in entries])
+                await _confirm(lane, entries[-1][0], [one for _, one in entries if one.verbs])
                 return
             async with self._probing.exclusive(lane.target) if lane.failing else nullcontext():
                 lane.applied = await self._send(lane, topic, entries)
@@ -198,20 +213,34 @@ class Relay:
         target = LogName(topic.name, topic.id, lane.target.partition)
         # A source's dead letters and its effects on a dead-letter topic are separate sequences.
         source = lane.source.id.log_id + (b"" if lane.target.topic_id else b"!")
-        request = f.RelayEffects(
-            source, target, [(at, one.verbs, one.batch) for at, one in entries]
-        )
-        response = await self._router.call(request)
-        return min(Serial(*response.serial), entries[-1][0])
+        if any(isinstance(entry, KafkaEntry) for _, entry in entries):
+            items = RelayItems(
+                target.topic, target.partition, source, [(at, _item(one)) for at, one in entries]
+            )
+            serial = (await self._router.call(items)).serial
+        else:
+            rows = f.RelayEffects(source, target, [(at, e.verbs, e.batch) for at, e in entries])
+            serial = (await self._router.call(rows)).serial
+        return min(Serial(*serial), entries[-1][0])
 
     async def _receive(self, partition: Partition, request: f.RelayEffects) -> f.EffectsApplied:
         target = request.target
-        self._topic_of(target)
         entries = [
             (Serial(*at), Entry(target, verbs, batch)) for at, verbs, batch in request.entries
         ]
-        receive = partial(partition.receive, request.source, entries)
-        return f.EffectsApplied(await router.await_callback_in_time(receive))
+        return f.EffectsApplied(await self.receive(partition, request.source, entries))
+
+
+def entry_of(item: Item) -> KafkaEntry:
+    """Convert the part of a peer message to an outbox entry."""
+    offset = None if item.offset is None else records.Group(*item.offset)
+    return KafkaEntry(item.target, item.verbs, item.batch, offset)
+
+
+def _item(entry: Entry) -> Item:
+    offset = entry.offset if isinstance(entry, KafkaEntry) else None
+    fields = None if offset is None else (offset.group, offset.start, offset.metadata)
+    return Item(entry.target, entry.verbs, entry.batch, fields)
 
 
 async def _confirm(lane: _Lane, last: Serial, orphans: Sequence[Entry] = ()) -> None:

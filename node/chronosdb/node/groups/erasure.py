@@ -15,7 +15,7 @@ from typing import Final
 import numpy as np
 import trio
 
-from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, Broker
 from chronosdb.node.broker.router import SCAN, await_callback_in_time
 from chronosdb.node.partition.erasing.proposal import Counts, EraseProposal
 from chronosdb.node.partition.partition import Partition
@@ -140,7 +140,10 @@ class Eraser:
     def _sources(self, located: dict[_Address, f.ErasuresLocated]) -> set[_Address]:
         sources = {source for erasures in located.values() for source in erasures.sources}
         names = {info.id: info.name for info in self._broker.topics()} if sources else {}
-        return {(names[topic_id], index) for topic_id, index in sources if topic_id in names}
+        found = {(names[topic_id], index) for topic_id, index in sources if topic_id in names}
+        with suppress(NotFound):  # An aborted Kafka transaction leaves no trace in its targets.
+            found |= _partitions(self._broker.topic(KAFKA_TRANSACTION_TOPIC))
+        return found
 
     async def _erase_page(self, leader: Partition, request: f.EraseKey) -> f.KeyErased:
         found = await leader.events.with_key(request.key, request.offset)

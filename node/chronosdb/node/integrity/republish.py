@@ -17,6 +17,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outbox import Outbox
+from chronosdb.node.partition.views.producers import Producers
 from chronosdb.wal import Log, Record
 from chronosdb.wire import Event, EventBatch
 from chronosdb.wire.batch import TARGETED
@@ -114,16 +115,19 @@ class Republisher:
     def _read_transactions(self) -> None:
         """Find the ids that may have been replaced, and reject effects that were not relayed."""
         outbox = Outbox()
+        producers = Producers(outbox)
         for record in self._log.scan(self._start.lsn):
             if _may_replace(record):
                 self._newest.update((b.message_id(i), at) for at, b, i, _ in _events_in(record))
             for part in records.parts(record):
                 if part.kind in {Kind.ENQUEUE, Kind.RELAYED}:
                     outbox.apply(part)
+                elif part.kind in {Kind.HOLD, Kind.PRODUCERS}:
+                    producers.apply(part, record.lsn)
         for target, queue in outbox.queues.items():
             reason = f"a transaction's effect that may not have reached topic {target.topic}"
             for _, entry in queue:
-                for message_id in entry.effects.batch.ids():
+                for message_id in entry.effects.batch.ids() if entry.verbs else ():
                     self._report.reject(message_id.decode(errors="replace"), reason)
 
     def _read_changes(self) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Annotated, Final, TypeAlias, TypeVar, get_args
 import msgspec
 from msgspec import Meta, Struct
 
+from chronosdb.node.peers.kafka_messages import FindUnstable, HoldItems, RelayItems
 from chronosdb.node.peers.stateless_messages import (
     RescheduleWhere,
     StatelessRequest,
@@ -497,6 +498,7 @@ _ROUTED: Final = (
     CheckRuns,
     *(EraseKey, EraseCopies, LocateErasures),
     FindLetter,
+    *(FindUnstable, HoldItems, RelayItems),
     ListLastLetters,
     *(PublishOccurrence, ForwardPublish, ForwardTransact, RelayEffects, RetryLetters),
     RescheduleWhere,

@@ -7,7 +7,9 @@ import pytest
 from msgspec.structs import astuple
 
 from chronosdb.node.api.access import ANONYMOUS, Credentials, Policy
+from chronosdb.node.api.kafka_values import Identity
 from chronosdb.node.api.operation import OPERATIONS
+from chronosdb.node.api.producing import Sequenced
 from chronosdb.node.groups.kafka.values import Caller, Join
 from chronosdb.node.peers.stateless_messages import Pull, SettleLeases
 from chronosdb.wire import messages as m
@@ -18,6 +20,7 @@ from tests.support.secured import ADMIN_TOKEN, check_matrix, secured_broker, sec
 
 JOIN = Join(Caller(), "consumer", {"range": b""}, frozenset("t"), 60, 60, confirms_id=True)
 REPLAY = m.Replay(0, 1, "t", 0, "offset", None, None, None, False, None, 99)
+PRODUCER, FIRST = Identity(1, 0), Sequenced(1, 0, 0, may_start=True)
 #: The operations that no row of `REQUESTS` reaches: what each needs, and its arguments.
 CALLS = {
     "publish": ("publish topic", ("t", 0, BATCH)),
@@ -58,8 +61,20 @@ CALLS = {
     "commit_offsets": ("consume group", ("t", "k", Caller(), {})),
     "committed_offsets": ("describe group", ("t", "k", [0])),
     "delete_offsets": ("administer group", ("t", "k", [0])),
+    "find_transaction_coordinator": ("publish any_topic", ("tx",)),
+    "initialize_producer": ("publish any_topic", ("tx", None, 1)),
+    "begin_kafka_transaction": ("publish any_topic", ("tx", PRODUCER)),
+    "end_kafka_transaction": ("publish any_topic", ("tx", PRODUCER)),
+    "produce_in_transaction": ("publish topic, change topic", ("t", 0, bytes(BATCH), b"\2", FIRST)),
+    "commit_offsets_in_transaction": ("consume group", ("t", "k", Caller(), {})),
+    "unstable_offsets": ("describe group", ("t", "k")),
 }
-KEYWORDS = {"reschedule_where": {"start_ms": 0, "end_ms": 1, "limit": 1, "due_ms": 1}}
+KEYWORDS = {
+    "reschedule_where": {"start_ms": 0, "end_ms": 1, "limit": 1, "due_ms": 1},
+    "end_kafka_transaction": {"commit": True},
+    "produce_in_transaction": {"transactional_id": "tx"},
+    "commit_offsets_in_transaction": {"transactional_id": "tx", "identity": PRODUCER},
+}
 
 
 async def test_every_operation_has_a_row(autojump_clock):

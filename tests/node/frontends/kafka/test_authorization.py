@@ -1,6 +1,7 @@
 """Every Kafka API needs a login and the right grants."""
 
 from contextlib import asynccontextmanager
+from datetime import timedelta
 
 import pytest
 
@@ -8,15 +9,15 @@ from chronosdb.node.frontends.kafka.apis import declare_apis
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.support.kafka import LISTEN, RawKafka, produce_fields, record_batch
 from tests.support.kafka_member import Member, join_fields
+from tests.support.kafka_producer import Producer
 from tests.support.secured import ADMIN_TOKEN, GRANT_SETS, secured_broker, token_of
 
 APIS = {api.name: api for api in declare_apis().values()}
 BEFORE_LOGIN = {"api_versions", "sasl_handshake", "sasl_authenticate"}
-#: These reveal only addresses, issue a random id, or return a filtered list.
+#: These reveal only addresses, or return a filtered list.
 ANY_USER = {
     "describe_cluster",
     "find_coordinator",
-    "init_producer_id",
     "list_groups",
     "describe_log_dirs",
     "list_partition_reassignments",
@@ -29,11 +30,21 @@ TOPICS = {"topics": [{"name": "t", "topic": "t", "partitions": [{}], "partition_
 STRANGER = {"group_id": "g", "member_id": "stranger"}
 NEW_TOPIC = {"name": "new", "num_partitions": 1, "replication_factor": 1}
 CONFIGS = {"resources": [{"resource_type": 2, "resource_name": "t"}]}
+TRANSACTION = {"transactional_id": "tx", "transaction_timeout": timedelta(seconds=1)}
+ADDED = {
+    "v3_and_below_transactional_id": "tx",
+    "v3_and_below_topics": [{"name": "t", "partitions": [0]}],
+}
 #: For each API: a version, a request, and the verbs that each suffice for it.
 REQUESTS = {
     "metadata": (12, TOPICS, ANY_VERB),
     "describe_topic_partitions": (0, TOPICS, ANY_VERB),
     "produce": (9, produce_fields(record_batch((0, None, b"", []))), "publish"),
+    "init_producer_id": (4, TRANSACTION, "publish"),
+    "add_partitions_to_txn": (3, ADDED, "publish"),
+    "add_offsets_to_txn": (3, TRANSACTION | STRANGER, "publish"),
+    "txn_offset_commit": (3, TRANSACTION | STRANGER | TOPICS, "consume"),
+    "end_txn": (3, TRANSACTION, "publish"),
     "fetch": (12, TOPICS, "read consume"),
     "list_offsets": (5, TOPICS, ANY_VERB),
     "offset_for_leader_epoch": (4, TOPICS, ANY_VERB),
@@ -94,10 +105,27 @@ async def test_every_api_with_every_set_of_grants(clock):
             raw = await user(f"user-{number}", *grants)
             for name, (version, fields, verbs) in REQUESTS.items():
                 sufficient = {"role:admin", *(f"{verb}:*" for verb in verbs.split())}
+                if fields.keys() & TRANSACTION.keys() and verbs == "publish":
+                    sufficient.add("publish:elsewhere*")  # Any topic will do.
                 response = repr(await raw.request(name, version, **fields))
                 # An idle group does not exist for a user who may see none of its topics.
                 denied = "authorization_failed" in response or "group_id_not_found" in response
                 assert denied == sufficient.isdisjoint(grants), (grants, response)
+
+
+async def test_a_transactional_id_is_private_and_adds_no_access(clock):
+    async with active_group(clock) as (_, user):
+        owner, other = (
+            Producer(await user("a", "publish:t")),
+            Producer(await user("b", "publish:x")),
+        )
+        await owner.init()
+        await owner.write(b"mine")
+        other.id, other.epoch = owner.id, owner.epoch
+        assert await other.end(commit=False) is ErrorCode.invalid_producer_id_mapping
+        assert not await other.init()
+        assert await other.send(b"theirs") is ErrorCode.topic_authorization_failed
+        assert not await owner.end()
 
 
 async def test_a_grant_for_one_group_covers_no_other(clock):

@@ -105,10 +105,8 @@ async def test_unsupported_requests_get_errors_and_keep_the_connection(autojump_
         assert (reply.error_code, bool(reply.api_keys)) == (ErrorCode.unsupported_version, True)
         await raw.send_frame(struct.pack(">hhih", 10_000, 0, 6, -1))
         assert await raw.receive_frame() == struct.pack(">ih", 6, ErrorCode.unsupported_version)
-        for api in ("consumer_group_heartbeat", "end_txn"):
+        for api in ("consumer_group_heartbeat", "list_transactions"):
             assert (await raw.request(api, 0)).error_code == ErrorCode.unsupported_version
-        reply = await raw.request("init_producer_id", 4, transactional_id="tx")
-        assert reply.error_code == ErrorCode.transactional_id_authorization_failed
 
 
 async def test_scram_is_refused_with_the_supported_mechanism(autojump_clock):

@@ -4,6 +4,8 @@ import trio
 
 from chronosdb.client import Event
 from chronosdb.node.frontends.kafka.schema import ErrorCode
+from chronosdb.node.monitoring.prometheus import metrics_page, page
+from chronosdb.node.monitoring.readings import read_topics
 from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster, record, records_in
 
 
@@ -20,6 +22,28 @@ async def test_a_long_poll_wakes_when_a_native_event_fires(autojump_clock):
             ("chronos-event-id", b"a"),
             ("chronos.delivery", b"event-id=a;"),
         ]
+
+
+async def test_metrics_count_fetched_records_and_open_connections(clock):
+    async with kafka_broker(clock) as (node, _, raw):
+
+        async def samples():
+            topics = await read_topics(node.node.service._backend.broker, node.now_ms)
+            text = page(topics, []) + metrics_page(node.node._kafka.metrics())
+            rows = [line.split() for line in text.decode().splitlines()]
+            return {row[0]: float(row[1]) for row in rows if row[0].startswith("chronosdb_kafka")}
+
+        await raw.produce(record(), record(), record(), record(delay_ms=60_000))
+        other = await RawKafka.connect(node)
+        fetched = [await raw.fetch(), await other.fetch(2), await other.fetch(3, wait_s=1)]
+        assert await samples() == {
+            'chronosdb_kafka_fetched_events_total{topic="t"}': 4,
+            'chronosdb_kafka_fetched_bytes_total{topic="t"}': sum(len(f.records) for f in fetched),
+            "chronosdb_kafka_connections": 2,
+        }
+        await other.stream.aclose()
+        await trio.sleep(1)
+        assert (await samples())["chronosdb_kafka_connections"] == 1
 
 
 async def test_a_long_poll_waits_for_min_bytes(autojump_clock):

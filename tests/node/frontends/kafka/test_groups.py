@@ -163,14 +163,6 @@ async def test_a_refused_join_does_not_disturb_the_group(clock, monkeypatch):
             assert await leader.heartbeat() is ErrorCode.none
 
 
-async def test_a_transaction_coordinator_is_refused_with_the_reason(clock):
-    async with kafka_broker(clock) as (_, _, raw):
-        response = await raw.request("find_coordinator", 4, key_type=1, coordinator_keys=["x"])
-        [found] = response.coordinators
-        assert found.error_code is ErrorCode.transactional_id_authorization_failed
-        assert "does not support Kafka transactions" in found.error_message
-
-
 async def test_an_isolated_coordinator_stops_before_its_successor_starts(clock):
     async with kafka_cluster(clock) as nodes:
         [old] = {await coordinator(nodes, node) for node in nodes.running}

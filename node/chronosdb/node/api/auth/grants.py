@@ -53,7 +53,7 @@ class Grant(NamedTuple):
         resource = need.resource
         if resource.kind in {Kind.CLUSTER, Kind.ACCOUNTS}:
             return resource.kind is Kind.CLUSTER and self.action is need.action is Action.OPERATE
-        if not _matches(self.topic, resource.name):
+        if resource.kind is not Kind.ANY_TOPIC and not _matches(self.topic, resource.name):
             return False
         if resource.kind is Kind.GROUP and not _matches(self.group, resource.group):
             return False
@@ -89,6 +89,8 @@ def grant_for(need: Permission) -> str:
         return ADMIN_ROLE
     if resource.kind is Kind.SCHEDULE:  # The caller may not be allowed to know the topic's name.
         return f"{need.action} on the schedule's topic"
+    if resource.kind is Kind.ANY_TOPIC:
+        return f"{need.action} on at least one topic"
     group = resource.group if need.action is Action.CONSUME else ""
     return str(Grant(need.action, resource.name, group or "*"))
 

@@ -12,20 +12,23 @@ from chronosdb.node.api.access import Action, Permission
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.fired_log import FiredLog, PositionRange
 from chronosdb.node.api.operation import operation
-from chronosdb.node.api.producing import Sequenced, cancel_elsewhere, first_position
+from chronosdb.node.api.producing import (
+    Sequenced,
+    cancel_elsewhere,
+    change_to_cancel,
+    first_position,
+    produced_effects,
+)
 from chronosdb.node.api.resources import on_session, on_topic
 from chronosdb.node.api.routes import Routes
 from chronosdb.node.api.time_search import TimeSearch
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.writing.produce import ProducedBatch
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.runtime.future import Future
 from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import Effects, Verb
-from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
-from chronosdb.wire.limits import MAX_KAFKA_KEY_BYTES
+from chronosdb.wire.errors import ChronosError, NotFound
 
 
 class _Names(m.Message, frozen=True):
@@ -53,12 +56,6 @@ def _read_or_consume(session: BaseSession, topic: str, *_: object) -> tuple[Perm
     read = Permission(Action.READ, on_topic(session, topic))
     may_read = session.policy.allows(session.principal, read)
     return (read if may_read else Permission(Action.CONSUME, read.resource),)
-
-
-def _change_to_cancel(
-    session: BaseSession, topic: str, _partition: int, _batch: bytes, verbs: bytes, *_: object
-) -> tuple[Permission, ...]:
-    return (Permission(Action.CHANGE, on_topic(session, topic)),) if Verb.CANCEL in verbs else ()
 
 
 class PositionOperations(BaseSession):
@@ -111,7 +108,7 @@ class PositionOperations(BaseSession):
         """Return a reader of fired events. Open it again after waiting, to apply revocations."""
         return await self._fired(topic, partition)
 
-    @operation(Action.PUBLISH, on_topic, _Produce, _change_to_cancel)
+    @operation(Action.PUBLISH, on_topic, _Produce, change_to_cancel)
     async def submit_produce(
         self, topic: str, partition: int, batch: bytes, verbs: bytes, sequenced: Sequenced | None, /
     ) -> Callable[[], Awaitable[int | None]]:
@@ -120,12 +117,9 @@ class PositionOperations(BaseSession):
         The returned function waits for the commit. Its result is the first event's position, or
         None unless all events fired immediately and in order.
         """
-        effects = Effects(verbs, ProducedBatch(batch))
         self._require(m.Replace, "producing with a Kafka client")
+        effects = produced_effects(batch, verbs)
         count = effects.batch.count
-        if not len(verbs) == verbs.count(Verb.PUBLISH) + verbs.count(Verb.CANCEL) == count:
-            raise InvalidArgument("each event must be either published or cancelled")
-        effects.batch.check_limits(MAX_KAFKA_KEY_BYTES)
         self.policy.charge(count)
         leader = await self._numbered(topic, partition)
         partitions = self._broker.topic(topic).partitions

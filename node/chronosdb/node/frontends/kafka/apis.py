@@ -12,6 +12,7 @@ from chronosdb.node.frontends.kafka import (
     metadata,
     produce,
     topic_admin,
+    transactions,
 )
 from chronosdb.node.frontends.kafka.call import Api, Call
 from chronosdb.node.frontends.kafka.schema import API_KEYS, ErrorCode, Request, Response
@@ -34,7 +35,11 @@ def declare_apis() -> dict[int, Api]:
         # As in Kafka 4, versions 0 to 2 are listed but refused. Otherwise older releases of
         # librdkafka silently stop compressing.
         Api("produce", 0, 11, produce.produce),
-        Api("init_producer_id", 0, 4, produce.init_producer_id),
+        Api("init_producer_id", 0, 4, transactions.init_producer_id),
+        Api("add_partitions_to_txn", 0, 3, transactions.add_partitions_to_txn),
+        Api("add_offsets_to_txn", 0, 3, transactions.add_offsets_to_txn),
+        Api("txn_offset_commit", 0, 3, transactions.txn_offset_commit),
+        Api("end_txn", 0, 3, transactions.end_txn),
         Api("fetch", 4, 17, fetch.fetch),
         Api("list_offsets", 1, 10, fetch.list_offsets),
         Api("offset_for_leader_epoch", 2, 4, fetch.offset_for_leader_epoch),

@@ -4,14 +4,18 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import TypeAlias
+from typing import Final, TypeAlias
 from uuid import UUID
+
+import trio
 
 from chronosdb.node.api.service import Session
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.frontends.kafka.login import Login
 from chronosdb.node.frontends.kafka.schema import Request, Response
 from chronosdb.node.runtime.environment import Environment
+
+_LOG_INTERVAL_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -21,8 +25,14 @@ class ConnectionState:
     topic_names: dict[UUID, str] = field(default_factory=dict)
     #: The sequence number of the first batch that is not stored, by partition and producer.
     first_unstored: dict[tuple[str, int, int, int], int] = field(default_factory=dict)
-    #: No refused batch is logged before this time.
-    log_after_s: float = 0.0
+    _log_after_s: float = 0.0
+
+    def may_log(self) -> bool:
+        """Tell whether a refusal may be logged now. If so, the next one may not for a second."""
+        if (now_s := trio.current_time()) < self._log_after_s:
+            return False
+        self._log_after_s = now_s + _LOG_INTERVAL_S
+        return True
 
 
 @dataclass(frozen=True, slots=True)

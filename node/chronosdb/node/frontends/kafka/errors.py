@@ -24,6 +24,15 @@ class KafkaError(ChronosError):
         self.error_code = code
 
 
+def refusal_code(error: ChronosError, *, knows_fenced: bool = False) -> ErrorCode | None:
+    """Return the code of a transaction coordinator's refusal, or None for any other error."""
+    if (reason := error.details.get("refusal")) is None:
+        return None
+    code = ErrorCode[reason]
+    is_unknown = code is ErrorCode.producer_fenced and not knows_fenced
+    return ErrorCode.invalid_producer_epoch if is_unknown else code
+
+
 def code_of(
     error: ChronosError, denied: ErrorCode = ErrorCode.topic_authorization_failed
 ) -> ErrorCode:

@@ -22,7 +22,12 @@ logger = logging.getLogger(__name__)
 _TOPICS_MAX: Final = 100
 _WAIT_S: Final = 2.0
 #: The internal topics of Kafka and of ChronosDB, which tools ask about.
-_INTERNAL: Final = ("__consumer_offsets", "__transaction_state", "_transactions")
+_INTERNAL: Final = (
+    "__consumer_offsets",
+    "__transaction_state",
+    "_transactions",
+    "_kafka_transactions",
+)
 
 
 async def create_missing(call: Call, names: Iterable[str]) -> dict[str, ErrorCode]:

@@ -1,11 +1,11 @@
-"""The error codes of the group APIs, which differ from those of Produce and Fetch."""
+"""The error codes of the coordinators' APIs, which differ from those of Produce and Fetch."""
 
 from __future__ import annotations
 
 from chronosdb.node.api.kafka_values import GroupError
 from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.schema import ErrorCode
-from chronosdb.wire.errors import ChronosError, Conflict
+from chronosdb.wire.errors import ChronosError, Conflict, NotLeader
 
 
 def group_code(
@@ -19,3 +19,15 @@ def group_code(
     if error.retryable:  # Clients retry this code without leaving their group.
         return ErrorCode.coordinator_load_in_progress
     return code_of(error, ErrorCode.group_authorization_failed)
+
+
+def transaction_code(error: ChronosError) -> ErrorCode:
+    """Return the Kafka code for a failed request to a transaction coordinator."""
+    if isinstance(error, NotLeader):
+        return ErrorCode.not_coordinator
+    if error.retryable:
+        return ErrorCode.coordinator_not_available
+    # This is the only code that every client reports instead of retrying. A conflict means that
+    # the cluster's upgrade is not finalized.
+    refused = ErrorCode.transactional_id_authorization_failed
+    return refused if isinstance(error, Conflict) else code_of(error, refused)

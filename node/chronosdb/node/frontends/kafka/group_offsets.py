@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, TypeAlias, TypeVar
 
 import trio
 
-from chronosdb.node.api.kafka_values import OFFSET_METADATA_CHARS_MAX, Offset
+from chronosdb.node.api.kafka_values import OFFSET_METADATA_CHARS_MAX, Caller, Offset
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.group_errors import group_code
 from chronosdb.node.frontends.kafka.groups import caller_of
@@ -21,14 +21,28 @@ _CONCURRENT_TOPICS: Final = 16
 _INDEXES: Final = range(MAX_PARTITIONS_PER_TOPIC)
 
 T = TypeVar("T")
+#: Takes a topic, a group, the caller and offsets by partition; returns the partitions that exist.
+_Store: TypeAlias = Callable[[str, str, Caller, dict[int, Offset]], Awaitable[Iterable[int]]]
+_Translate: TypeAlias = Callable[[ChronosError], ErrorCode]
 
 
 async def offset_commit(call: Call, request: Request) -> Response:
     """Store offsets, and respond once they are durable."""
-    return {"topics": await _for_each(partial(_commit, call, request), request.topics)}
+    caller = caller_of(request, request.generation_id_or_member_epoch)
+    return await commit_each(request, caller, call.session.commit_offsets, group_code)
 
 
-async def _commit(call: Call, request: Request, topic: Request) -> Response:
+async def commit_each(
+    request: Request, caller: Caller, store: _Store, code: _Translate
+) -> Response:
+    """Pass the offsets of each of a request's topics to `store`, and return the response."""
+    commit = partial(_commit, request.group_id, caller, store, code)
+    return {"topics": await _for_each(commit, request.topics)}
+
+
+async def _commit(
+    group_id: str, caller: Caller, store: _Store, code: _Translate, topic: Request
+) -> Response:
     codes: dict[int, ErrorCode] = {}
     offsets: dict[int, Offset] = {}
     for one in topic.partitions:
@@ -39,25 +53,24 @@ async def _commit(call: Call, request: Request, topic: Request) -> Response:
         elif index in _INDEXES and is_name(topic.name):
             offsets[index] = Offset(max(-1, one.committed_offset), metadata)
     if offsets:
-        caller = caller_of(request, request.generation_id_or_member_epoch)
         try:
-            group = group_name(request.group_id)
-            stored = await call.session.commit_offsets(topic.name, group, caller, offsets)
+            stored = await store(topic.name, group_name(group_id), caller, offsets)
             codes |= dict.fromkeys(stored, ErrorCode.none)
         except ChronosError as error:
-            codes |= dict.fromkeys(offsets, group_code(error))
+            codes |= dict.fromkeys(offsets, code(error))
     return _topic_result(topic.name, codes)
 
 
 async def offset_fetch(call: Call, request: Request) -> Response:
     """Return the offsets of one group or, from version 8, of several."""
+    stable = getattr(request, "require_stable", False)
     if call.version < 8:
-        return await _fetch_group(call, request)
+        return await _fetch_group(call, request, stable)
     groups = {group.group_id: group for group in request.groups}
-    return {"groups": [await _fetch_group(call, group) for group in groups.values()]}
+    return {"groups": [await _fetch_group(call, group, stable) for group in groups.values()]}
 
 
-async def _fetch_group(call: Call, request: Request) -> Response:
+async def _fetch_group(call: Call, request: Request, stable: bool) -> Response:
     await trio.lowlevel.checkpoint()
     group = request.group_id
     wanted: dict[str, set[int]] = {}
@@ -69,29 +82,39 @@ async def _fetch_group(call: Call, request: Request) -> Response:
             names = (await call.session.describe_kafka_group(group_name(group))).committed_topics
         except ChronosError as error:
             return {"group_id": group, "error_code": group_code(error)}
-    topics = await _for_each(lambda name: _fetch_topic(call, group, name, wanted.get(name)), names)
+    topics = await _for_each(
+        lambda name: _fetch_topic(call, group, name, wanted.get(name), stable), names
+    )
     # Clients retry only errors of the whole group, and some ignore those of single partitions.
     code = next((topic["error_code"] for topic in topics if topic["error_code"]), ErrorCode.none)
     return {"group_id": group, "topics": topics, "error_code": code}
 
 
-async def _fetch_topic(call: Call, group: str, topic: str, indexes: set[int] | None) -> Response:
-    """Report the offsets of the given partitions, or of all that have one."""
-    code, offsets = ErrorCode.none, {}
+async def _fetch_topic(
+    call: Call, group: str, topic: str, indexes: set[int] | None, stable: bool
+) -> Response:
+    """Report the offsets of the given partitions, or of all that have one.
+
+    With `stable`, an offset that a transaction may still change is an error that clients retry.
+    """
+    code, offsets, unstable = ErrorCode.none, {}, set[int]()
     valid = list(_INDEXES) if indexes is None else [i for i in indexes if i in _INDEXES]
     try:
         if is_name(topic):
+            if stable:  # First, because a transaction may finish between the two requests.
+                unstable = await call.session.unstable_offsets(topic, group_name(group))
             offsets = await call.session.committed_offsets(topic, group_name(group), valid)
     except ChronosError as error:
         code = group_code(error)
     if indexes is None:
-        indexes = {index for index, offset in offsets.items() if offset.position >= 0}
+        indexes = {index for index, offset in offsets.items() if offset.position >= 0} | unstable
+    offsets = {index: offset for index, offset in offsets.items() if index not in unstable}
     partitions = [
         {
             "partition_index": index,
             "committed_offset": offsets.get(index, Offset()).position,
             "metadata": offsets.get(index, Offset()).metadata,
-            "error_code": code,
+            "error_code": code or (ErrorCode.unstable_offset_commit if index in unstable else code),
         }
         for index in sorted(indexes)
     ]

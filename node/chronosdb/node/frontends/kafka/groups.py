@@ -11,7 +11,7 @@ from chronosdb.node.api.routes import Routes
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.consumer_protocol import assigned_partitions, subscribed_topics
 from chronosdb.node.frontends.kafka.errors import KafkaError
-from chronosdb.node.frontends.kafka.group_errors import group_code
+from chronosdb.node.frontends.kafka.group_errors import group_code, transaction_code
 from chronosdb.node.frontends.kafka.names import group_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
 from chronosdb.wire.errors import ChronosError, InvalidArgument
@@ -28,7 +28,7 @@ def caller_of(request: Request, generation: int = NO_GENERATION) -> Caller:
 
 
 async def find_coordinator(call: Call, request: Request) -> Response:
-    """Return the address of each group's coordinator."""
+    """Return the address of the coordinator of each group or transactional id."""
     routes = await call.session.describe_routes([])
     key_type = getattr(request, "key_type", _GROUP_KEY)
     found = []
@@ -37,7 +37,7 @@ async def find_coordinator(call: Call, request: Request) -> Response:
         try:
             result = await _coordinator(call, routes, key_type, key)
         except ChronosError as error:
-            code = group_code(error)
+            code = transaction_code(error) if key_type == _TRANSACTION_KEY else group_code(error)
             result = {"error_code": code, "error_message": error.message, "node_id": -1, "port": -1}
         found.append(result | {"key": key})
     return {"coordinators": found} if call.version >= 4 else found[0]
@@ -45,17 +45,15 @@ async def find_coordinator(call: Call, request: Request) -> Response:
 
 async def _coordinator(call: Call, routes: Routes, key_type: int, key: str) -> Response:
     if key_type == _TRANSACTION_KEY:
-        raise KafkaError(  # Clients would retry any other code until their timeout.
-            ErrorCode.transactional_id_authorization_failed,
-            "ChronosDB does not support Kafka transactions: remove transactional.id",
-        )
-    if key_type != _GROUP_KEY:
+        node = await call.session.find_transaction_coordinator(key)
+    elif key_type == _GROUP_KEY:
+        node = await call.session.find_coordinator(group_name(key))
+    else:
         raise InvalidArgument(f"ChronosDB has no coordinators of type {key_type}")
-    node = await call.session.find_coordinator(group_name(key))
     if (endpoint := routes.nodes.get(node)) is None:
         raise KafkaError(
             ErrorCode.coordinator_not_available,
-            f"node {node} coordinates the group, but is unreachable or lacks --kafka-listen",
+            f"node {node} is the coordinator, but is unreachable or lacks --kafka-listen",
         )
     return {"node_id": endpoint.number, "host": endpoint.host, "port": endpoint.port}
 

@@ -1,4 +1,4 @@
-"""Produce and InitProducerId."""
+"""Produce."""
 
 from __future__ import annotations
 
@@ -11,10 +11,11 @@ import trio
 
 from chronosdb.node.api.producing import OutOfSequence, Sequenced, StaleProducer
 from chronosdb.node.frontends.kafka.call import Call, Deferred
-from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
+from chronosdb.node.frontends.kafka.errors import KafkaError, code_of, refusal_code
 from chronosdb.node.frontends.kafka.record_decoder import InvalidRecord, RecordDecoder, open_batch
 from chronosdb.node.frontends.kafka.record_format import BatchHeader
 from chronosdb.node.frontends.kafka.schema import ErrorCode, Request, Response
+from chronosdb.node.runtime.tasks import run_each
 from chronosdb.wire.advice import reworded
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_FRAME_BYTES
@@ -29,22 +30,13 @@ _TIMEOUT_MIN_S: Final = 1.0
 _TIMEOUT_MAX_S: Final = 120.0
 #: The pairs of producer and partition whose failed batches a connection remembers.
 _UNSTORED_MAX: Final = 4096
-_LOG_INTERVAL_S: Final = 1.0
+_CONCURRENT_HOLDS: Final = 16
 _CODES: Final[dict[type[ChronosError], ErrorCode]] = {
     OutOfSequence: ErrorCode.out_of_order_sequence_number,
     StaleProducer: ErrorCode.invalid_producer_epoch,
     Conflict: ErrorCode.invalid_record,
     InvalidArgument: ErrorCode.invalid_record,
 }
-#: The one error for a transactional id that every client reports instead of retrying.
-_NO_TRANSACTIONS: Final = ErrorCode.transactional_id_authorization_failed
-
-
-async def init_producer_id(call: Call, request: Request) -> Response:
-    """Give an idempotent producer a random id, which needs no coordination between nodes."""
-    if request.transactional_id:
-        raise KafkaError(_NO_TRANSACTIONS)
-    return {"producer_id": call.env.random.getrandbits(63), "producer_epoch": 0}
 
 
 async def produce(call: Call, request: Request) -> Deferred:
@@ -52,6 +44,8 @@ async def produce(call: Call, request: Request) -> Deferred:
     production = _Production(call, request)
     for topic in request.topic_data:
         await production.submit(topic)
+    if request.transactional_id:
+        await production.hold()
     return production.finish
 
 
@@ -61,11 +55,12 @@ class _Production:
     def __init__(self, call: Call, request: Request) -> None:
         self._call = call
         self._acks: int = request.acks
-        self._is_transactional = bool(request.transactional_id)
+        self._transactional_id: str | None = request.transactional_id
         self._timeout_s = min(max(request.timeout.total_seconds(), _TIMEOUT_MIN_S), _TIMEOUT_MAX_S)
         self._room = _REQUEST_BYTES
         self._topics: list[Response] = []
         self._waits: list[Callable[[], Awaitable[None]]] = []
+        self._holds: list[Callable[[], Awaitable[None]]] = []
         self._error: ChronosError | None = None
 
     async def submit(self, topic: Request) -> None:
@@ -84,6 +79,12 @@ class _Production:
                 await self._submit(topic.name, one.records or b"", result)
             except ChronosError as error:
                 self._fail(topic.name, result, error)
+
+    async def hold(self) -> None:
+        """Send the transactional batches to their coordinator. The next request must not overtake."""
+        with trio.move_on_after(self._timeout_s):
+            await run_each(self._holds, lambda hold: hold(), _CONCURRENT_HOLDS)
+        self._holds.clear()
 
     async def finish(self) -> Response | None:
         with trio.move_on_after(self._timeout_s):
@@ -106,16 +107,24 @@ class _Production:
             await trio.lowlevel.checkpoint()
         events = decoder.events()
         self._room -= max(0, len(events) - len(records))
-        stored = await self._call.session.submit_produce(
-            topic, index, events, bytes(decoder.verbs), self._sequenced(topic, index, header)
-        )
-        self._waits.append(partial(self._wait, topic, header, stored, result))
+        session, verbs = self._call.session, bytes(decoder.verbs)
+        sequenced = self._sequenced(topic, index, header)
+        if not header.is_transactional:
+            stored = await session.submit_produce(topic, index, events, verbs, sequenced)
+            self._waits.append(partial(self._wait, topic, header, stored, result))
+        elif self._transactional_id and sequenced is not None:
+            arguments = topic, index, events, verbs, sequenced
+            held = partial(
+                session.produce_in_transaction, *arguments, transactional_id=self._transactional_id
+            )
+            self._holds.append(partial(self._wait, topic, header, held, result))
+        else:
+            message = "a transactional batch needs a transactional id and a producer id"
+            raise KafkaError(ErrorCode.invalid_txn_state, message)
 
     def _open(self, data: bytes) -> tuple[BatchHeader, bytes]:
         if self._acks not in {-1, 0, 1}:
             raise KafkaError(ErrorCode.invalid_required_acks, "acks must be 0, 1 or all")
-        if self._is_transactional:
-            raise KafkaError(_NO_TRANSACTIONS, "Kafka transactions are not supported")
         if self._room <= 0:
             message = f"the request exceeds {_REQUEST_BYTES} bytes when decompressed"
             raise KafkaError(ErrorCode.message_too_large, message)
@@ -157,16 +166,14 @@ class _Production:
 
     def _fail(self, topic: str, result: Response, error: ChronosError) -> None:
         self._error = error
-        result["error_code"] = _CODES.get(type(error)) or code_of(error)
+        result["error_code"] = refusal_code(error) or _CODES.get(type(error)) or code_of(error)
         result["error_message"] = message = reworded(error.message, "kafka")[:1024]
         if isinstance(error, InvalidRecord):
             result["record_errors"] = [
                 {"batch_index": error.index, "batch_index_error_message": message}
             ]
         # Several clients show only the error code, so the reason also goes to the log.
-        state, now_s = self._call.state, trio.current_time()
-        if not isinstance(error, NotFound) and now_s >= state.log_after_s:
-            state.log_after_s = now_s + _LOG_INTERVAL_S
+        if not isinstance(error, NotFound) and self._call.state.may_log():
             logger.info("refused Kafka records for topic %s: %s", quoted(topic), printable(message))
 
 

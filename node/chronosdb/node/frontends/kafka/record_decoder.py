@@ -46,8 +46,8 @@ from chronosdb.wire.text import quoted
 from chronosdb.wire.times import parse_time_ms
 
 _CODEC_BITS: Final = 0x07
-#: The attributes of transactional batches and of transaction markers.
-_TRANSACTION_BITS: Final = 0x30
+#: The attribute of a transaction marker.
+_CONTROL_BIT: Final = 0x20
 _RECORD_BYTES_MIN: Final = 7
 _MAGIC_AT: Final = 16
 #: The input that one step decodes, which bounds how long timers wait for the event loop.
@@ -87,8 +87,8 @@ def open_batch(data: bytes, limit: int) -> tuple[BatchHeader, bytes]:
     if crc32c(data[PREFIX.size :]) != crc:
         raise KafkaError(ErrorCode.corrupt_message, "the batch does not match its checksum")
     header = BatchHeader(*HEADER.unpack_from(data, PREFIX.size))
-    if header.attributes & _TRANSACTION_BITS:
-        raise KafkaError(ErrorCode.invalid_txn_state, "Kafka transactions are not supported")
+    if header.attributes & _CONTROL_BIT:
+        raise KafkaError(ErrorCode.invalid_record, "a producer may not write control records")
     if header.records > MAX_BATCH_EVENTS:
         message = f"a batch may have {MAX_BATCH_EVENTS} records; lower batch.size"
         raise KafkaError(ErrorCode.message_too_large, message)

@@ -53,6 +53,11 @@ class BatchHeader(NamedTuple):
     base_sequence: int
     records: int
 
+    @property
+    def is_transactional(self) -> bool:
+        """Whether the batch belongs to a transaction."""
+        return bool(self.attributes & 0x10)
+
 
 def read_headers(data: bytes) -> tuple[dict[str, Any], int]:
     """Decode a record's headers; return the last value of each name, and the number of headers.

@@ -116,9 +116,11 @@ class Coordinator:
         """Remove a member from a group."""
         self._group(name).leave(caller, trio.current_time())
 
-    def check_commit(self, name: str, caller: Caller) -> None:
+    def check_commit(self, name: str, caller: Caller, *, transactional: bool = False) -> None:
         """Raise GroupError unless the caller may commit the group's offsets now."""
-        self._group(name, caller).check_commit(caller, trio.current_time())
+        self._group(name, caller).check_commit(
+            caller, trio.current_time(), transactional=transactional
+        )
 
     def subscribed_topics(self, name: str) -> Iterable[str]:
         """Return the topics of a group's members on this node."""

@@ -167,15 +167,17 @@ class Membership:
         if self.state is State.PREPARING:
             raise GroupError(Reason.REBALANCE_IN_PROGRESS)
 
-    def check_commit(self, caller: Caller, now_s: float) -> None:
+    def check_commit(self, caller: Caller, now_s: float, *, transactional: bool = False) -> None:
         """Raise GroupError unless the caller may commit offsets.
 
-        Members may commit until the next generation starts, and others only to an empty group.
+        Members may commit until the next generation starts, and others only to an empty group. As
+        in Kafka, a transaction need not name a member, and does not wait for the assignment.
         """
-        if caller.generation < 0 and self.state is State.EMPTY:
+        is_anonymous = transactional and not caller.member_id
+        if caller.generation < 0 and (is_anonymous or self.state is State.EMPTY):
             return
         self._renew(caller, now_s)
-        if self.state is State.COMPLETING:
+        if self.state is State.COMPLETING and not transactional:
             raise GroupError(Reason.REBALANCE_IN_PROGRESS)
 
     def leave(self, caller: Caller, now_s: float) -> None:

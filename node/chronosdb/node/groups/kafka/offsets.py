@@ -7,7 +7,8 @@ records that the group exists, at its first commit to a topic.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping
+from collections.abc import AsyncIterator, Callable, Collection, Mapping
+from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final
 
@@ -22,6 +23,7 @@ from chronosdb.node.partition.writing.offsets import commit_offset
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.future import Future
+from chronosdb.raft import TopicInfo
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
 
@@ -77,6 +79,29 @@ class OffsetStore:
         await self._broker.lookup(partial(self._broker.topic, topic))
         await self._broker.put_group(topic, group, MODE)
         return await self._request(topic, offsets, request)
+
+    @asynccontextmanager
+    async def committing_later(
+        self, topic: str, group: str, caller: Caller
+    ) -> AsyncIterator[TopicInfo]:
+        """Check the caller before and after its offsets enter a transaction; see `commit`.
+
+        The second check proves that the next owner of the partitions will see that transaction.
+        """
+        self._coordinator.check_commit(group, caller, transactional=True)
+        info = await self._broker.lookup(partial(self._broker.topic, topic))
+        await self._broker.put_group(topic, group, MODE)
+        yield info
+        self._coordinator.check_commit(group, caller, transactional=True)
+
+    async def accepts(self, leader: Partition, group: str) -> bool:
+        """Tell whether a group still exists to take an offset. Raises ChronosError while it is locked."""
+        topic = leader.id.topic
+        if not self._fanout.standalone and group not in leader.state.groups:
+            await self._metadata.read()
+        exists = await self._exists(topic, group)
+        self._consumers.check_unlocked((topic, group))
+        return exists
 
     async def delete(self, topic: str, group: str, partitions: Collection[int]) -> None:
         """Delete some offsets. Raises Conflict if a member subscribes to the topic."""

@@ -6,13 +6,13 @@ from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 import msgspec
 import numpy as np
 from msgspec.structs import replace
 
-from chronosdb.node.partition.stored import records, relay_records
+from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.erased import key_digest, rows_among
@@ -30,6 +30,8 @@ _PASS_EVENTS: Final = 100_000
 _STEP_LOOKUPS: Final = 32
 _STEP_BYTES: Final = 256 * 1024
 
+E = TypeVar("E", bound=Entry)
+
 #: A record with its new body, or None for a chance to pause.
 Step: TypeAlias = tuple[Record, bytes] | None
 
@@ -43,11 +45,17 @@ class Blanking:
         carried: CarryIndex,
         jobs: Iterable[Job],
         unrelayed: Mapping[LogName, Serial],
+        held: Mapping[bytes, int],
     ) -> None:
-        """Take the first `jobs`. `unrelayed` has the first effect that each target still needs."""
+        """Take the first `jobs`.
+
+        `unrelayed` has the first effect that each target still needs, and `held` the first LSN that
+        each Kafka producer's unfinished transactions need.
+        """
         self._log = log
         self._carried = carried
         self._unrelayed = unrelayed
+        self._held = held
         self._erased = PendingSet()
         self._offsets: list[int] = []
         self._lsns: set[int] = set()
@@ -99,10 +107,8 @@ class Blanking:
                 yield None
 
     def _blanked(self, part: Record, lsn: int) -> bytes | None:
-        if part.kind == Kind.ENQUEUE and self._copies:
-            return msgspec.msgpack.encode(
-                [self._entry(*one) for one in relay_records.read_enqueue(part)]
-            )
+        if self._copies and part.kind in {Kind.ENQUEUE, Kind.HOLD}:
+            return self._blanked_copies(part, lsn)
         if lsn in self._failures and part.kind == Kind.FAILURE:
             return msgspec.msgpack.encode(_without_text(records.read_failure(part)))
         if lsn not in self._lsns:
@@ -116,9 +122,23 @@ class Blanking:
             return bytes(part.body[: -len(blob)]) + blob
         return None
 
+    def _blanked_copies(self, part: Record, lsn: int) -> bytes | None:
+        if part.kind == Kind.ENQUEUE:
+            numbered = relay_records.read_enqueue(part)
+            return msgspec.msgpack.encode([self._entry(*one) for one in numbered])
+        key, entries = producer_records.read_hold(part)
+        if key in self._held and lsn >= self._held[key]:
+            return None
+        return msgspec.msgpack.encode((key, list(map(self._without_copies, entries))))
+
     def _entry(self, serial: Serial, entry: Entry) -> Entry:
         """Blank the erased keys' effects in an outbox entry, unless its target still needs them."""
         if entry.target in self._unrelayed and serial >= self._unrelayed[entry.target]:
+            return entry
+        return self._without_copies(entry)
+
+    def _without_copies(self, entry: E) -> E:
+        if not entry.verbs:
             return entry
         batch, topic = EventBatch(entry.batch), entry.target.topic
         keys = enumerate(batch.keys())

@@ -94,8 +94,10 @@ class Remover:
             raise DiskFull("the disk is full: free some space")
         redone, goal_lsn = erasures.redone, erasures.end_lsn
         unrelayed = {target: queue[0][0] for target, queue in state.outbox.queues.items()}
+        held = state.producers.first_lsns()
         await self._save()
-        blanking = await self._run(Blanking, log, state.carried, erasures.saved_jobs(), unrelayed)
+        jobs = erasures.saved_jobs()
+        blanking = await self._run(Blanking, log, state.carried, jobs, unrelayed, held)
         await self._loop.wait_for_trim()
         if blanking.end_lsn is not None:
             await self._run_steps(blanking.locate())

@@ -6,7 +6,7 @@ from typing import Any
 
 from msgspec.structs import asdict
 
-from chronosdb.node.partition.stored import records, relay_records
+from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.keep import read_keep
 from chronosdb.node.partition.stored.records import Kind, SettleReason
@@ -17,7 +17,13 @@ from chronosdb.wire.effects import Verb
 
 def describe(record: Record) -> dict[str, Any]:
     """Describe a record's kind and contents as a JSON-compatible dict."""
-    kinds = _describe_events, _describe_control, _describe_outcome, _describe_atomic
+    kinds = (
+        _describe_events,
+        _describe_control,
+        _describe_outcome,
+        _describe_atomic,
+        _describe_kafka,
+    )
     details = next(filter(None, (kind(record) for kind in kinds)), None)
     return details or {"kind": f"unknown ({record.kind})"}
 
@@ -120,6 +126,24 @@ def _describe_atomic(record: Record) -> dict[str, Any] | None:
         case Kind.RELAYED:
             target, serial = relay_records.read_relayed(record)
             return {"kind": "relayed", **asdict(target), "serial": list(serial)}
+    return None
+
+
+def _describe_kafka(record: Record) -> dict[str, Any] | None:
+    match record.kind:
+        case Kind.PRODUCERS:
+            states = {
+                key.hex(): one and asdict(one) | {"status": one.status.name.lower()}
+                for key, one in producer_records.read_producers(record).items()
+            }
+            return {"kind": "producers", "producers": states}
+        case Kind.HOLD:
+            key, held = producer_records.read_hold(record)
+            entries = [
+                asdict(one.target) | asdict(one.offset) if one.offset else _describe_entry(one)
+                for one in held
+            ]
+            return {"kind": "hold", "producer": key.hex(), "entries": entries}
     return None
 
 

@@ -25,6 +25,8 @@ FAILURE  19   msgpack [group, i64 position pairs, attempt, reason, counts, error
 ERASE    22   msgpack [i64 offsets, LSNs of failures, key digest], see `Erasure`
 KEEP     23   the positions that a compaction kept, see keep.py
 START    24   i64 position: the fired events before it are deleted
+PRODUCERS 25  the states of transactional Kafka producers, see producer_records.py
+HOLD     26   effects and offsets of an open Kafka transaction
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -81,6 +83,8 @@ class Kind(IntEnum):
     ERASE = 22
     KEEP = 23
     START = 24
+    PRODUCERS = 25
+    HOLD = 26
     SEAL = SEAL_KIND
 
 

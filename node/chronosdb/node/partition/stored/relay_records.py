@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.records import Group, Kind
 from chronosdb.wal import Draft, Record
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
@@ -53,6 +53,18 @@ class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     def weight(self) -> int:
         """An upper bound on the log bytes needed to apply or dead-letter the effects."""
         return len(self.batch) + _EFFECT_OVERHEAD * len(self.verbs)
+
+
+class KafkaEntry(Entry, frozen=True, array_like=True, gc=False):
+    """An entry of a Kafka transaction: either effects, or a group's offset and no verbs."""
+
+    offset: Group | None
+
+    @property
+    def weight(self) -> int:
+        """An upper bound on the log bytes needed to apply the entry."""
+        text = 0 if self.offset is None else _EFFECT_OVERHEAD + len(self.offset.metadata.encode())
+        return super().weight + text
 
 
 Numbered = tuple[Serial, Entry]

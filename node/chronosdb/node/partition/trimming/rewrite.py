@@ -6,11 +6,11 @@ in the log.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 
 import numpy as np
 
-from chronosdb.node.partition.stored import records, relay_records
+from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Bools, Load
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.erased import rows_among
@@ -127,6 +127,16 @@ def rewrite_received(
         return relay_records.received(serials, staging.now_ms, staging.epoch)
 
     return WriteProposal(draft, outcome, _OVERHEAD * len(serials), sheddable=True, exclusive=True)
+
+
+def rewrite_producers(keys: Sequence[bytes], outcome: Outcome) -> WriteProposal:
+    """Build a write request that restates some transactional Kafka producers."""
+
+    def draft(staging: Staging) -> Draft:
+        states = {key: staging.state.producers.states.get(key) for key in keys}
+        return producer_records.producers(states, staging.now_ms, staging.epoch)
+
+    return WriteProposal(draft, outcome, _OVERHEAD * len(keys), sheddable=True, exclusive=True)
 
 
 def keep(body: Keep, outcome: Outcome) -> WriteProposal:

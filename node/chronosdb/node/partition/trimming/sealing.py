@@ -19,7 +19,9 @@ _SPAN_MAX_MS: Final = 24 * _HOUR_MS
 #: to free a full disk, then finds old segments to delete.
 _LARGE_BYTES: Final = 8 * 1024 * 1024
 #: Written by retention itself or by a start, so deleting them would gain nothing.
-_RESTATED: Final = frozenset({Kind.SEAL, Kind.GROUPS, Kind.RECEIVED, Kind.EPOCH, Kind.KEEP})
+_RESTATED: Final = frozenset(
+    {Kind.SEAL, Kind.GROUPS, Kind.RECEIVED, Kind.EPOCH, Kind.KEEP, Kind.PRODUCERS}
+)
 
 
 def is_large(segment: SegmentInfo, now_ms: int) -> bool:

@@ -4,7 +4,8 @@ The steps are ordered so that a crash at any point loses nothing:
 
 1. Copy the events that are still needed to the end of the log (CARRY records). In a compacted topic
    these include the last of each key, whose positions follow (KEEP records; see `compaction.py`).
-2. Append a snapshot of the consumer groups (GROUPS) and of the relayed effects (RECEIVED).
+2. Append a snapshot of the consumer groups (GROUPS), of the relayed effects (RECEIVED) and of
+   transactional Kafka producers (PRODUCERS).
 3. Checkpoint the partition's state, so that the next start need not rebuild it.
 4. Delete the segments.
 
@@ -35,6 +36,7 @@ from chronosdb.node.partition.trimming.rewrite import (
     GroupsProposal,
     keep,
     log_start,
+    rewrite_producers,
     rewrite_received,
     seal,
 )
@@ -63,6 +65,8 @@ _GROWTH_BYTES: Final = 16 * 1024 * 1024
 _WINDOW_SLACK_MS: Final = 2000
 #: The most that one source takes in a RECEIVED record.
 _SERIAL_BYTES: Final = 64
+#: The same for a producer in a PRODUCERS record.
+_PRODUCER_BYTES: Final = 96
 _END: Final = object()
 
 
@@ -311,6 +315,9 @@ class LogTrimmer:
             return ()
         self._committer.observe_time()
         expired = self._expired(now_ms, self._settled())
+        if held := self._state.producers.first_lsns().values():
+            held_lsn = min(held)
+            expired = [one for one in expired if one.end.lsn <= held_lsn]
         unrelayed = self._state.outbox.oldest
         return [one for one in expired if unrelayed is None or one.end.lsn < unrelayed.end_lsn]
 
@@ -354,6 +361,7 @@ class LogTrimmer:
         prefix = Prefix(self._log, cut.lsn, cancelled, budget)
         carried = await self._carry_and_keep(prefix, cut, now_ms)
         await self._rewrite_received()
+        await self._rewrite_producers()
         self._check_settings()
         await self._write(
             partial(GroupsProposal, cut, self._settled, self._window_ms, self._record_bytes)
@@ -405,6 +413,11 @@ class LogTrimmer:
         serials = iter(list(self._state.outbox.received.items()))
         while some := dict(islice(serials, self._record_bytes // _SERIAL_BYTES)):
             await self._write(partial(rewrite_received, some))
+
+    async def _rewrite_producers(self) -> None:
+        keys = iter(list(self._state.producers.states))
+        while some := list(islice(keys, self._record_bytes // _PRODUCER_BYTES)):
+            await self._write(partial(rewrite_producers, some))
 
     def _check_settings(self) -> None:
         if self._outdated:

@@ -10,7 +10,13 @@ import msgspec
 
 from chronosdb.node.partition.stored import relay_records
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.stored.relay_records import NO_SERIAL, Entry, Numbered, Serial
+from chronosdb.node.partition.stored.relay_records import (
+    NO_SERIAL,
+    Entry,
+    KafkaEntry,
+    Numbered,
+    Serial,
+)
 from chronosdb.wal import Record
 from chronosdb.wire.errors import Overloaded
 from chronosdb.wire.messages import LogName
@@ -23,7 +29,20 @@ _SMALL_BYTES: Final = 64 * 1024
 #: The memory of an entry besides its batch.
 _ENTRY_BYTES: Final = 512
 
-_decode: Final = msgspec.msgpack.Decoder(tuple[list[Numbered], dict[bytes, Serial]]).decode
+
+class _Saved(msgspec.Struct, frozen=True, array_like=True):
+    entries: list[Numbered]
+    received: dict[bytes, Serial]
+    kafka_entries: list[tuple[Serial, KafkaEntry]] = []
+
+
+_decode: Final = msgspec.msgpack.Decoder(_Saved).decode
+
+
+def size_in_memory(entry: Entry) -> int:
+    """Estimate the bytes that an entry takes while it waits."""
+    offset = entry.offset if isinstance(entry, KafkaEntry) else None
+    return _ENTRY_BYTES + len(entry.batch) + (len(offset.metadata) if offset else 0)
 
 
 class Outbox:
@@ -42,20 +61,28 @@ class Outbox:
         self.on_added: Callable[[LogName], None] = lambda _: None
         self._nbytes = Counter[LogName]()
         if saved is not None:
-            entries, self.received = _decode(saved)
-            self._add(entries)
+            state = _decode(saved)
+            self.received = state.received
+            self.add(sorted([*state.entries, *state.kafka_entries], key=lambda one: one[0]))
 
     @property
     def oldest(self) -> Serial | None:
         """The serial of the oldest queued entry. Retention must keep its record."""
         return min((queue[0][0] for queue in self.queues.values()), default=None)
 
+    @property
+    def nbytes(self) -> int:
+        """The memory of the queued entries."""
+        return self._nbytes.total()
+
+    def has(self, target: LogName, serial: Serial) -> bool:
+        """Tell whether an entry that was added is still queued."""
+        return target in self.queues and self.queues[target][0][0] <= serial
+
     def check_capacity(self, target: LogName) -> None:
         """Raise Overloaded if the backlog for `target` is at its limit."""
         nbytes = self._nbytes[target]
-        if nbytes >= _TARGET_BYTES or (
-            nbytes >= _SMALL_BYTES and self._nbytes.total() >= _TOTAL_BYTES
-        ):
+        if nbytes >= _TARGET_BYTES or (nbytes >= _SMALL_BYTES and self.nbytes >= _TOTAL_BYTES):
             raise Overloaded(
                 f"{nbytes} bytes of earlier transactions still wait for partition {target.partition}"
                 f" of topic {target.topic!r}; nothing was committed: try again when it has caught up"
@@ -65,7 +92,7 @@ class Outbox:
         """Apply an ENQUEUE, RECEIVED or RELAYED record."""
         self.is_used = True
         if record.kind == Kind.ENQUEUE:
-            self._add(relay_records.read_enqueue(record))
+            self.add(relay_records.read_enqueue(record))
         elif record.kind == Kind.RELAYED:
             self._remove(*relay_records.read_relayed(record))
         else:
@@ -75,10 +102,13 @@ class Outbox:
     def begin_checkpoint(self, key: bytes) -> Iterator[tuple[bytes, bytes]]:
         """Copy the state now, and encode it lazily in the checkpoint thread."""
         entries = [numbered for queue in self.queues.values() for numbered in queue]
-        copies = [(entries, dict(self.received))] if self.is_used else []
+        native = [(serial, one) for serial, one in entries if not isinstance(one, KafkaEntry)]
+        kafka = [(serial, one) for serial, one in entries if isinstance(one, KafkaEntry)]
+        copies = [_Saved(native, dict(self.received), kafka)] if self.is_used else []
         return ((key, msgspec.msgpack.encode(copy)) for copy in copies)
 
-    def _add(self, entries: Iterable[Numbered]) -> None:
+    def add(self, entries: Iterable[Numbered]) -> None:
+        """Queue entries whose serials are above all earlier ones."""
         for serial, entry in entries:
             self.queues.setdefault(entry.target, deque()).append((serial, entry))
             self._count(entry, 1)
@@ -92,5 +122,5 @@ class Outbox:
                 del self.queues[target], self._nbytes[target]
 
     def _count(self, entry: Entry, sign: int) -> None:
-        self.backlog += sign * len(entry.verbs)
-        self._nbytes[entry.target] += sign * (len(entry.batch) + _ENTRY_BYTES)
+        self.backlog += sign * (len(entry.verbs) or 1)
+        self._nbytes[entry.target] += sign * size_in_memory(entry)

@@ -34,6 +34,7 @@ from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.outcomes import Outcomes
+from chronosdb.node.partition.views.producers import Producers
 from chronosdb.node.partition.views.receipts import Receipts
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -46,6 +47,7 @@ _META_KEY: Final = b"meta"
 _EXPIRED_KEY: Final = b"forgotten"
 _AGE_KEY: Final = b"age"
 _OUTBOX_KEY: Final = b"outbox"
+_PRODUCERS_KEY: Final = b"producers"
 _GROUPS: Final = b"group:"
 _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
@@ -153,6 +155,7 @@ class PartitionState:
         self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve, self.is_stored)
         self.receipts = Receipts(store.namespaced(_RECEIPTS))
         self.outbox = Outbox()
+        self.producers = Producers(self.outbox)
         self.outcomes = Outcomes(store.namespaced(_OUTCOMES))
         self.carried = CarryIndex(store.namespaced(_CARRIED), log)
         self.kept = KeptIndex(log)
@@ -279,8 +282,8 @@ class PartitionState:
             case Kind.RECEIPT:
                 receipt = records.read_receipt(record)
                 self.receipts.add(receipt.token, receipt.result)
-            case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED:
-                self.outbox.apply(record)
+            case Kind.ENQUEUE | Kind.RECEIVED | Kind.RELAYED | Kind.PRODUCERS | Kind.HOLD:
+                self._apply_to_transactions(record)
             case Kind.WITHDRAW:
                 self.outcomes.withdraw(record)
             case Kind.FAILURE:
@@ -291,6 +294,12 @@ class PartitionState:
                 pass
             case _:
                 raise UnknownRecord(record)
+
+    def _apply_to_transactions(self, record: Record) -> None:
+        if record.kind in {Kind.PRODUCERS, Kind.HOLD}:
+            self.producers.apply(record, self.applied_lsn)
+        else:
+            self.outbox.apply(record)
 
     def _apply_group(self, body: records.Group, record: Record) -> None:
         self.outcomes.begin_group(body, record.lsn)
@@ -465,6 +474,7 @@ class PartitionState:
             self.kept.begin_checkpoint(_KEPT_KEY),
             self._saved_groups(),
             self.outbox.begin_checkpoint(_OUTBOX_KEY),
+            self.producers.begin_checkpoint(_PRODUCERS_KEY),
             [(_AGE_KEY, self.age.to_bytes())],
             [(_META_KEY, msgspec.msgpack.encode(meta))],
         )
@@ -534,6 +544,8 @@ class PartitionState:
         self.age = LogAge(self._store.get(_AGE_KEY))
         self.timers.load()
         self.outbox = Outbox(self._store.get(_OUTBOX_KEY))
+        self.producers = Producers(self.outbox)
+        self.producers.load(self._store.get(_PRODUCERS_KEY), self._log)
         for key, raw in self._store.scan(_GROUPS, _GROUPS[:-1] + b";"):
             saved = _decode_group(raw)
             self.groups[key[len(_GROUPS) :].decode()] = GroupState.of(saved)
@@ -562,6 +574,7 @@ class PartitionState:
         self.erasures.clear()
         self.groups.clear()
         self.outbox = Outbox()
+        self.producers = Producers(self.outbox)
         self._ended.clear()
         self.epochs.clear()
         self.age = LogAge()

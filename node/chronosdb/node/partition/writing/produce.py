@@ -49,6 +49,38 @@ class Sequenced(NamedTuple):
     may_start: bool
 
 
+def earlier_result(staging: Staging, sequenced: Sequenced, count: int) -> int | None:
+    """Return the result of a batch that is already stored, or None if it is the next one.
+
+    Raises:
+        OutOfSequence, StaleProducer: the batch is neither.
+    """
+    producer_id, epoch, sequence, may_start = sequenced
+    expected = sequence if may_start else 0
+    if (state := staging.receipt(_PRODUCER_TOKEN.pack(producer_id))) is not None:
+        if state // _SEQUENCES > epoch:
+            raise StaleProducer(f"epoch {epoch} of producer {producer_id} has ended")
+        expected = state % _SEQUENCES if state // _SEQUENCES == epoch else 0
+    if sequence == expected:
+        return None
+    # A receipt for a later sequence number dates from before the numbers wrapped around.
+    is_earlier = (expected - sequence) % _SEQUENCES < _SEQUENCES // 2
+    token = _BATCH_TOKEN.pack(producer_id, epoch, sequence, count)
+    if not is_earlier or (result := staging.receipt(token)) is None:
+        raise OutOfSequence(f"expected sequence number {expected}, but got {sequence}")
+    return result
+
+
+def add_receipts(staging: Staging, sequenced: Sequenced, count: int, result: int) -> list[Draft]:
+    """Stage the receipts of a producer's next batch."""
+    producer_id, epoch, sequence, _ = sequenced
+    following = epoch * _SEQUENCES + (sequence + count) % _SEQUENCES
+    return [
+        staging.add_receipt(_BATCH_TOKEN.pack(producer_id, epoch, sequence, count), result),
+        staging.add_receipt(_PRODUCER_TOKEN.pack(producer_id), following),
+    ]
+
+
 class ProducedBatch(EventBatch):
     """A batch whose duplicates may differ in their headers, which hold the time of sending."""
 
@@ -84,31 +116,14 @@ class ProduceProposal(PublishProposal):
         return records.atomic(parts) if len(parts) > 1 else next(iter(parts), None)
 
     def _stage_once(self, staging: Staging, sequenced: Sequenced) -> list[Draft]:
-        producer_id, epoch, sequence, may_start = sequenced
         count = self._batch.count
-        producer = _PRODUCER_TOKEN.pack(producer_id)
-        token = _BATCH_TOKEN.pack(producer_id, epoch, sequence, count)
-        expected = sequence if may_start else 0
-        if (state := staging.receipt(producer)) is not None:
-            if state // _SEQUENCES > epoch:
-                raise StaleProducer(f"epoch {epoch} of producer {producer_id} has ended")
-            expected = state % _SEQUENCES if state // _SEQUENCES == epoch else 0
-        if sequence != expected:
-            # A receipt for a later sequence number dates from before the numbers wrapped around.
-            is_earlier = (expected - sequence) % _SEQUENCES < _SEQUENCES // 2
-            if not is_earlier or (first := staging.receipt(token)) is None:
-                raise OutOfSequence(f"expected sequence number {expected}, but got {sequence}")
+        if (first := earlier_result(staging, sequenced, count)) is not None:
             self._placement = Placement(first, () if first == _SCATTERED else None)
             return []
         first = staging.next_offset
         parts = self._stage(staging)
-        return [
-            *parts,
-            staging.add_receipt(
-                token, first if staging.next_offset == first + count else _SCATTERED
-            ),
-            staging.add_receipt(producer, epoch * _SEQUENCES + (sequence + count) % _SEQUENCES),
-        ]
+        result = first if staging.next_offset == first + count else _SCATTERED
+        return [*parts, *add_receipts(staging, sequenced, count, result)]
 
     def _stage(self, staging: Staging) -> list[Draft]:
         if not any(self._effects.verbs):  # Only publishes.

@@ -19,6 +19,7 @@ from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import FEW, NOTHING, Due
 from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.producer_records import Producer
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.relay_records import Serial
 from chronosdb.node.partition.views.event_state import EventState, event_state
@@ -88,6 +89,8 @@ class Staging(Struct):
     #: Whether this group holds a transaction's effects. Other partitions rely on those, so they are
     #: synced in every fsync mode.
     has_effects: bool = False
+    #: The transactional Kafka producers that this group changes or forgets.
+    producers: dict[bytes, Producer | None] | None = None
     _receipts: dict[bytes, int] = {}
 
     @property

@@ -16,6 +16,7 @@ from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.partition.stored.relay_records import (
     NO_SERIAL,
     Entry,
+    KafkaEntry,
     Numbered,
     Serial,
     entries_of,
@@ -24,6 +25,8 @@ from chronosdb.node.partition.stored.relay_records import (
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.effects import EffectPlan, Reads
 from chronosdb.node.partition.writing.failed_effects import dead_letters
+from chronosdb.node.partition.writing.offsets import stage_offset
+from chronosdb.node.partition.writing.produce import ProducedBatch
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
@@ -208,12 +211,17 @@ class ReceiveProposal(_EffectsProposal[Serial]):
             return None
         if staging.limits.max_pending:
             new = new[: max(1, staging.limits.max_pending - staging.pending)]
-        effects = Effects.joined([entry.effects for _, entry in new])
-        plan, letters = self._plan(
-            staging, effects, self._reads.setdefault(last, {}), (source, last)
-        )
+        kafka = [entry for _, entry in new if isinstance(entry, KafkaEntry)]
+        plan, letters = None, list[Entry]()
+        if some := [entry.effects for _, entry in new if entry.verbs]:
+            effects = Effects.joined(some)
+            if kafka:
+                effects = Effects(effects.verbs, ProducedBatch(effects.batch.blob))
+            reads = self._reads.setdefault(last, {})
+            plan, letters = self._plan(staging, effects, reads, (source, last))
         # An effect of the maximum size grows when it becomes a dead letter.
         parts = self._stage(staging, plan, letters, self._record_bytes + self._record_bytes // 4)
+        parts += filter(None, [stage_offset(staging, one.offset) for one in kafka if one.offset])
         self._result = staging.received[source] = serial = new[-1][0]
         mark = relay_records.received({source: serial}, staging.now_ms, staging.epoch)
         return records.atomic([*parts, mark])

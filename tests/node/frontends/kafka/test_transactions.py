@@ -1,0 +1,341 @@
+"""Kafka transactions take place all and once, or not at all (I20)."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.client import Conflict
+from chronosdb.node.api.access import ANONYMOUS
+from chronosdb.node.frontends.kafka.schema import ErrorCode
+from chronosdb.node.partition.writing import producers
+from tests.node.backup.support import source
+from tests.node.groups.test_erasure import CANARY, finished, holders
+from tests.node.metadata.test_feature_level import NAMES, mixed
+from tests.node.partition.support import HOW
+from tests.node.partition.test_key_index import reopen
+from tests.node.transactions.support import letters, partition_of, stored
+from tests.support.kafka import LISTEN, RawKafka, kafka_broker, kafka_cluster, record, records_in
+from tests.support.kafka_member import Member, coordinator, stable_pair
+from tests.support.kafka_producer import Producer, transaction_coordinator
+from tests.support.soak import soak_after
+
+LOG = "_kafka_transactions"
+FENCED = ErrorCode.producer_fenced
+UNSTABLE = ErrorCode.unstable_offset_commit
+
+
+@asynccontextmanager
+async def producing(clock, **settings):
+    async with kafka_broker(clock, **settings) as (node, db, _):
+        yield node, db, await Producer.start(node)
+
+
+async def values(node, partition=0):
+    result = await (await RawKafka.connect(node)).fetch(partition=partition)
+    assert (result.error_code, result.last_stable_offset) == (0, result.high_watermark)
+    return [one.value for one in records_in(result.records)]
+
+
+async def stable_offset(node):
+    raw, topics = await RawKafka.connect(node), [{"name": "t", "partition_indexes": [0]}]
+    reply = await raw.request("offset_fetch", 7, group_id="g", topics=topics, require_stable=True)
+    [row] = reply.topics[0].partitions
+    return reply.error_code or row.error_code or row.committed_offset
+
+
+async def test_a_commit_shows_records_and_offsets_together(clock):
+    async with producing(clock, partitions=2) as (node, _, producer):
+        member = await Member.connect(node)
+        await producer.write(b"a", b"b")
+        await producer.write(b"c", partition=1)
+        assert producer.result.base_offset < 0
+        assert not await producer.send_offset(7, member)
+        assert (await values(node), await member.committed()) == ([], (-1, ""))
+        assert await stable_offset(node) is UNSTABLE
+        assert not await producer.end()
+        assert (await values(node), await values(node, 1)) == ([b"a", b"b"], [b"c"])
+        assert (await stable_offset(node), await member.committed()) == (7, (7, "m"))
+
+
+@pytest.mark.parametrize("commit", [False, True])
+async def test_a_scheduled_record_fires_only_after_a_commit(clock, commit):
+    async with producing(clock) as (node, db, producer):
+        await producer.write(record(b"overdue", delay_ms=1000), record(b"later", delay_ms=9000))
+        await producer.send_offset(7, await Member.connect(node))
+        await trio.sleep(5)
+        assert (await values(node), await db.count_pending("t")) == ([], 0)
+        assert not await producer.end(commit)
+        assert await values(node) == [b"overdue"] * commit
+        await producer.write(b"next")
+        await producer.end()
+        await trio.sleep(5)
+        assert await values(node) == ([b"overdue", b"next", b"later"] if commit else [b"next"])
+        assert await stable_offset(node) == (7 if commit else -1)
+
+
+async def test_repeated_requests_change_nothing(clock):
+    async with producing(clock) as (node, _, producer):
+        await producer.write(b"a")
+        assert not await producer.send(b"a", sequence=0)
+        assert await producer.send(b"gap", sequence=2) is ErrorCode.out_of_order_sequence_number
+        assert [await producer.end(), await producer.end()] == [0, 0]
+        assert await producer.end(commit=False) is ErrorCode.invalid_txn_state
+        assert await producer.send(b"unannounced") is ErrorCode.invalid_txn_state
+        await producer.write(b"a", sequence=0)
+        await producer.end()
+        assert await values(node) == [b"a"]
+
+
+async def test_a_new_producer_aborts_and_fences_the_old_one(clock):
+    async with producing(clock) as (node, _, old):
+        await old.write(b"old")
+        new = await Producer.start(node)
+        assert (new.id, new.epoch) == (old.id, old.epoch + 1)
+        await new.write(b"new")
+        assert await old.send(b"late") is ErrorCode.invalid_producer_epoch
+        assert [await old.begin(), await old.end(), await old.init()] == [FENCED] * 3
+        assert not await new.end()
+        assert await values(node) == [b"new"]
+
+
+async def test_the_requests_of_one_write_group_see_each_other(clock):
+    async with producing(clock) as (node, _, old):
+        await old.write(b"old")
+        new, codes = Producer(await RawKafka.connect(node)), []
+
+        async def collect(request):
+            codes.append(await request())
+
+        committer = partition_of(node, LOG).committer
+        committer.pause(True)
+        async with trio.open_nursery() as nursery:
+            for request in (new.init, old.end):
+                nursery.start_soon(collect, request)
+                await trio.sleep(0.1)
+            committer.pause(False)
+        assert (sorted(codes), await values(node)) == ([0, FENCED], [])
+
+
+@pytest.mark.parametrize("restarted", [False, True])
+async def test_a_transaction_times_out(clock, restarted):
+    async with kafka_broker(clock) as (node, _, _):
+        producer = await Producer.start(node, timeout_s=20)
+        await producer.write(b"slow")
+        await producer.send_offset(7, await Member.connect(node))
+        if restarted:
+            await reopen(node, "crash")
+        await trio.sleep(15)
+        assert await stable_offset(node) is UNSTABLE
+        await trio.sleep(7)
+        producer.raw = await RawKafka.connect(node)
+        assert (await stable_offset(node), await producer.end()) == (-1, FENCED)
+        assert not await producer.init()
+        await producer.write(b"quick")
+        await producer.end()
+        assert await values(node) == [b"quick"]
+        assert await producer.init(3601) is ErrorCode.invalid_transaction_timeout
+
+
+async def test_successors_wait_until_a_commit_is_visible(clock):
+    async with producing(clock, partitions=2) as (node, _, old):
+        await old.write(b"state", partition=1)
+        await old.send_offset(7, member := await Member.connect(node))
+        assert await values(node, 1) == []
+        slow = node.node.service._backend.broker.partition("t", 1)
+        slow.committer.pause(True)
+        assert not await old.end()
+        new = Producer(await RawKafka.connect(node))
+        assert await new.init() is ErrorCode.concurrent_transactions
+        assert (await member.committed(), await stable_offset(node)) == ((7, "m"), UNSTABLE)
+        slow.committer.pause(False)
+        await trio.sleep(2)
+        assert (await new.init(), await stable_offset(node)) == (0, 7)
+        assert await values(node, 1) == [b"state"]
+
+
+async def test_a_member_that_loses_its_partitions_meanwhile_cannot_add_offsets(clock):
+    async with producing(clock) as (node, _, producer):
+        leader, follower = await stable_pair(node)
+        assert not await producer.send_offset(1, follower)
+        assert not await producer.end()
+        await producer.begin()
+        committer, second = partition_of(node, LOG).committer, await Member.connect(node)
+        second.id = follower.id
+        row = {"topics": [{"name": "t", "partitions": [{"committed_offset": 2}]}]}
+        committer.pause(True)
+        fields = producer.identity | follower.identity | row
+        sent = await follower.raw.send("txn_offset_commit", 3, **fields)
+        await trio.sleep(0.1)
+        await second.leave()
+        committer.pause(False)
+        [result] = (await follower.raw.receive(*sent)).topics[0].partitions
+        assert result.error_code is ErrorCode.unknown_member_id
+        leader.generation -= 1
+        assert await producer.send_offset(3, leader) is ErrorCode.illegal_generation
+
+
+async def test_ids_deduplicate_and_cancel_as_outside_transactions(clock):
+    async with producing(clock, partitions=2) as (node, db, producer):
+        await producer.raw.produce(record(event_id="timer", delay_ms=5000), partition=1)
+        await producer.write(*[record(b"once", event_id="a", timestamp=ms) for ms in (1, 2)])
+        await producer.write(record(None, event_id="timer"))
+        assert await db.count_pending("t") == 1
+        await producer.end()
+        assert (await db.count_pending("t"), await values(node)) == (0, [b"once"])
+        assert await letters(db, "t") == []
+
+
+async def test_a_deleted_topic_gets_dead_letters_and_a_deleted_group_no_offset(clock):
+    async with producing(clock) as (node, db, producer):
+        await producer.write(b"a")
+        await producer.send_offset(1, member := await Member.connect(node))
+        await db.delete_group("t", "g")
+        await producer.end()
+        assert (await values(node), partition_of(node, "t").state.groups) == ([b"a"], {})
+        await producer.write(b"b")
+        await producer.send_offset(2, member)
+        await db.delete_topic("t")
+        assert not await producer.end()
+        await trio.sleep(2)
+        assert await stored(db, "t.dlq") == [b"b"]
+
+
+async def test_limits(clock, monkeypatch):
+    monkeypatch.setattr(producers, "TRANSACTION_BYTES_MAX", 5000)
+    monkeypatch.setattr(producers, "TOTAL_BYTES_MAX", 6000)
+    monkeypatch.setattr(producers, "OPEN_MAX", 2)
+    async with producing(clock, max_delay_ms=1000) as (node, _, first):
+        second, third = await Producer.start(node, "2"), await Producer.start(node, "3")
+        assert await first.begin(partition=1) is ErrorCode.unknown_topic_or_partition
+        await first.write(bytes(3000))
+        assert await first.send(record(delay_ms=2000)) is ErrorCode.invalid_record
+        assert await first.send(bytes(3000)) is ErrorCode.invalid_record
+        assert "commit more often" in first.result.error_message
+        await second.begin()
+        assert await second.send(bytes(3000)) is ErrorCode.not_leader_or_follower
+        assert await third.begin() is ErrorCode.coordinator_not_available
+        await first.end(commit=False)
+        assert [await second.send(bytes(3000)), await third.begin()] == [0, 0]
+
+
+async def test_the_oldest_idle_id_makes_room_and_epochs_roll_over(clock, monkeypatch):
+    monkeypatch.setattr(producers, "IDS_MAX", 2)
+    monkeypatch.setattr(producers, "_EPOCH_MAX", 1)
+    async with producing(clock) as (node, _, busy):
+        await busy.begin()
+        idle, _ = await Producer.start(node, "idle"), await Producer.start(node, "new")
+        assert await idle.begin() is ErrorCode.invalid_producer_id_mapping
+        assert not await busy.end()
+        first_id = busy.id
+        await busy.init()
+        await busy.init()
+        assert (busy.id != first_id, busy.epoch) == (True, 0)
+
+
+async def test_a_full_disk_refuses_requests_until_there_is_room(clock):
+    async with producing(clock, segment_bytes=1_000_000) as (node, _, producer):
+        await producer.write(b"first")
+        capacity = node.disk.capacity
+        node.leave_free(0)
+        while not (code := await producer.send(bytes(100_000))):
+            pass
+        assert code is ErrorCode.not_leader_or_follower
+        node.disk.capacity = capacity
+        await trio.sleep(5)
+        assert [await producer.send(b"last"), await producer.end()] == [0, 0]
+        assert (await producer.raw.fetch()).high_watermark == producer.sequences[0]
+
+
+async def trim(node, db):
+    """Let retention delete all that it may of the coordinator's log; return where that begins."""
+    await db.update_topic(LOG, retention_ms=1000, dedup_window_ms=1000)
+    filler = await Producer.start(node, "filler")
+    await filler.write(b"filler")
+    await filler.end(commit=False)
+    await trio.sleep(35)
+    return partition_of(node, LOG).history().log.start_lsn
+
+
+@HOW
+@pytest.mark.parametrize("committed", [False, True])
+async def test_an_unfinished_transaction_outlives_retention_and_a_restart(clock, how, committed):
+    async with producing(clock) as (node, db, producer):
+        await producer.write(b"done")
+        await producer.end()
+        assert await trim(node, db)
+        await producer.write(b"a")
+        await producer.send_offset(7, await Member.connect(node))
+        await trim(node, db)
+        if committed:
+            partition_of(node, LOG).relay_gate.pause(600_000)
+            await producer.end()
+            await trim(node, db)
+        await reopen(node, how)
+        producer.raw = await RawKafka.connect(node)
+        assert not await producer.end()
+        assert (await values(node), await stable_offset(node)) == ([b"done", b"a"], 7)
+
+
+async def test_an_idle_producer_outlives_its_records(clock):
+    async with producing(clock) as (node, db, producer):
+        assert await trim(node, db)
+        await reopen(node, "views deleted")
+        producer.raw = await RawKafka.connect(node)
+        assert not await producer.begin()
+
+
+async def test_a_backup_holds_a_transaction_that_is_being_relayed(clock):
+    async with source(clock, 1, kafka_listen=LISTEN) as (node, db, vault):
+        producer = await Producer.start(node)
+        await producer.write(b"committed")
+        await vault.create(db, before=("describe", 4, producer.end))
+    async with vault.restored() as db:
+        assert await stored(db, "t") == [b"committed"]
+
+
+async def test_erasure_removes_the_copies_of_finished_transactions(clock):
+    async with producing(clock, erasure_delay_ms=5000) as (node, db, producer):
+        for commit in (True, False):
+            await producer.write(record(CANARY, key=b"gone"), record(b"kept", key=b"other"))
+            await producer.send_offset(1, await Member.connect(node))
+            await producer.end(commit)
+        await producer.write(record(b"open", key=b"gone"))
+        await db.erase("t", key="gone")
+        await finished(db)
+        assert not holders(node)
+        await reopen(node, "views deleted")
+        producer.raw = await RawKafka.connect(node)
+        await producer.end()
+        assert await values(node) == [b"kept", b"open"]
+
+
+@pytest.mark.parametrize("committed", soak_after(1, [False, True]))
+async def test_a_transaction_survives_the_loss_of_its_coordinator(clock, committed):
+    async with kafka_cluster(clock) as nodes:
+        old = await transaction_coordinator(nodes)
+        other = await RawKafka.connect(next(node for node in nodes.running if node is not old))
+        assert await Producer(other).init() is ErrorCode.not_coordinator
+        producer = await Producer.start(old)
+        for partition in range(3):
+            await producer.write(b"%d" % partition, partition=partition, via=other)
+        assert not await producer.send_offset(1, await Member.connect(await coordinator(nodes)))
+        if committed:
+            partition_of(old, LOG).relay_gate.pause(600_000)
+            assert not await producer.end()
+        await old.kill()
+        await trio.sleep(10)
+        producer.raw = await RawKafka.connect(await transaction_coordinator(nodes))
+        assert committed or not await producer.send(b"0", sequence=0, via=other)
+        assert not await producer.end()
+        for partition, leader in enumerate((await nodes.wait_for_leaders()).leaders):
+            assert await values(nodes[leader], partition) == [b"%d" % partition]
+        assert [await stable_offset(node) for node in nodes.running] == [1, 1]
+
+
+async def test_transactions_wait_for_feature_level_2(clock):
+    async with mixed(clock, ["n3"], level=1) as nodes:
+        session = nodes[NAMES[0]].node.service.session(ANONYMOUS)
+        with pytest.raises(Conflict, match="feature level 2"):
+            await session.find_transaction_coordinator("tx")
+        assert await session.unstable_offsets("t", "g") == set()
