@@ -27,6 +27,8 @@ _FILE_BYTES: Final = 16 * 1024 * 1024
 FILE_EVENTS: Final = 65_536
 #: A tail shorter than this fraction of a file is not indexed.
 _TAIL_FRACTION: Final = 16
+#: Up to this many events are located one by one.
+_FEW: Final = 32
 
 
 class Plan(NamedTuple):
@@ -102,6 +104,9 @@ class EventIndex:
 
         Yield (file, array indices into `offsets`) pairs. The file is None for unindexed events.
         """
+        if len(offsets) <= _FEW and offsets.min() >= self.log.start_offset:
+            yield from self._locate_few(offsets)
+            return
         files = self.usable()
         stops = np.array([file.header.stop_offset for file in files], np.int64)
         firsts = np.array([*(file.header.first_offset for file in files), 0])
@@ -117,6 +122,14 @@ class EventIndex:
         for holder, (start, stop) in zip([*files, None], pairwise([0, *ends]), strict=False):
             if start < stop:
                 yield holder, order[start:stop]
+
+    def _locate_few(self, offsets: Int64s) -> Iterator[tuple[IndexFile | None, Int64s]]:
+        """Do the same for events that were not carried, at a cost independent of the log's size."""
+        groups: dict[IndexFile | None, list[int]] = {}
+        for i, offset in enumerate(offsets.tolist()):
+            file = self.file_with(offset)
+            groups.setdefault(None if file in self._rejected else file, []).append(i)
+        return ((file, np.array(indices)) for file, indices in groups.items())
 
     def reject(self, file: IndexFile, error: UnusableIndex) -> None:
         """Stop using a file, and have it built again. Any thread may call this."""

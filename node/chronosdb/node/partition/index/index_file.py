@@ -25,6 +25,7 @@ from chronosdb.node.partition.index.rows import (
     Entries,
     Rows,
     as_bodies,
+    body_of,
     body_sizes,
     fields,
     split,
@@ -49,6 +50,9 @@ _SPARSEST: Final = 16
 _OVERLAP: Final = 4
 #: Odd, so that any change within one word changes an entry's checksum.
 _MULTIPLIERS: Final = np.frombuffer(hashlib.shake_128(_MAGIC).digest(512), "<u8") | np.uint64(1)
+
+_WRONG_EVENT: Final = "the index file's offset table points to the wrong event"
+_WRONG_BODY: Final = "the checksum of an event's body does not match"
 
 #: (size, position) → bytes
 _Read = Callable[[int, int], bytes]
@@ -153,13 +157,15 @@ class IndexFile:
         bytes. It may raise to abort the read.
         """
         with self._opened() as file:
+            if len(offsets) == 1:
+                return self._lone(file, offsets.item(), charge)
             entries = self._entries_of(file, offsets)
             named = fields(entries)
             sizes = body_sizes(named)
             charge(len(sizes), int(sizes.sum()) + entries.nbytes)
             bodies = self._bodies(file, named["body_at"], sizes)
         if crc32c_each(bodies.tolist()) != named["body_crc"].tolist():
-            raise UnusableIndex("the checksum of an event's body does not match")
+            raise UnusableIndex(_WRONG_BODY)
         return Rows(entries, bodies)
 
     def timetable(self, after: tuple[int, int], last: tuple[int, int]) -> Due:
@@ -199,6 +205,19 @@ class IndexFile:
                 file.close()
         except (OSError, CorruptRecord, CorruptStateError) as error:
             raise UnusableIndex(str(error)) from error
+
+    def _lone(self, file: File, offset: int, charge: Callable[[int, int], None]) -> Rows:
+        """Read one event, without the fixed cost of arrays. In a long log most are read this way."""
+        rank = self._rank(file, offset)
+        entries = self._entry_range(file, rank, rank + 1)
+        held, body_at, size, body_crc = body_of(entries)
+        if held != offset:
+            raise UnusableIndex(_WRONG_EVENT)
+        charge(1, size + entries.nbytes)
+        body = _exactly(file, size, -body_at) if body_at < 0 else self._log.unchecked(size, body_at)
+        if crc32c(body) != body_crc:
+            raise UnusableIndex(_WRONG_BODY)
+        return Rows(entries, as_bodies([body]))
 
     def _entries_of(self, file: File, offsets: Int64s) -> Entries:
         """Read the index entries of the events at `offsets`, in one read if they lie close."""
@@ -246,7 +265,7 @@ class IndexFile:
         entries = self._verified(_cells(file, self._entries_at, width, ranks.astype(np.int64)))
         # This is the only check that ranks need.
         if fields(entries)["offset"].tobytes() != offsets.tobytes():
-            raise UnusableIndex("the index file's offset table points to the wrong event")
+            raise UnusableIndex(_WRONG_EVENT)
         return entries
 
     def _slot(self, offset: int) -> int:

@@ -5,6 +5,7 @@ A row has two parts: a fixed-width index entry, and the event's body as a `bytes
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from functools import cache
 from io import BytesIO
@@ -47,6 +48,8 @@ _FIELDS: Final = (
 #: Words before the message id, which is padded with zeros to the width of the longest.
 FIXED_WORDS: Final = np.dtype(list(_FIELDS)).itemsize // WORD_BYTES
 _EXPIRY_BYTES: Final = 8
+#: Those of `_FIELDS` that `body_of` needs.
+_BODY_FIELDS: Final = struct.Struct("<16xq8xq8xIIHxBI")
 
 
 class Rows(NamedTuple):
@@ -122,6 +125,12 @@ def body_sizes(named: NDArray[Any]) -> Int64s:
     sizes += named["key_len"]
     sizes += (named["flags"] & EXPIRES) * (_EXPIRY_BYTES // EXPIRES)
     return sizes
+
+
+def body_of(entry: Entries) -> tuple[int, int, int, int]:
+    """Return a single entry's offset, and the place, size and checksum of its body."""
+    offset, body_at, payload, meta, key, flags, body_crc = _BODY_FIELDS.unpack_from(entry.data)
+    return offset, body_at, payload + meta + key + _EXPIRY_BYTES * bool(flags & EXPIRES), body_crc
 
 
 def split(data: bytes | memoryview, sizes: list[int]) -> list[bytes]:

@@ -196,14 +196,14 @@ class KeyIndex:
         They are in offset order, each with the due time that its event was published with.
         """
         hashed = xxh32_intdigest(key)
-        found = np.empty(0, _ENTRY)
+        offsets, due_ms = np.empty((2, 0), np.int64)
         for entries in self._near(hashed):
-            own = entries[(entries["hash"] == hashed) & (entries["offset"] >= first_offset)]
-            if len(own):
-                found = np.concatenate([found, own])
-                # A carried event has an entry for each copy.
-                found = found[np.unique(found["offset"], return_index=True)[1][:limit]]
-        return Due(found["due_ms"].copy(), found["offset"].copy())
+            own = entries[np.flatnonzero(entries["hash"] == hashed)]
+            offsets = np.concatenate([offsets, own["offset"]])
+            due_ms = np.concatenate([due_ms, own["due_ms"]])
+            if len(offsets) > limit:
+                due_ms, offsets = _first(Due(due_ms, offsets), first_offset, limit)
+        return _first(Due(due_ms, offsets), first_offset, limit)
 
     def _near(self, hashed: int) -> Iterator[Entries]:
         bucket = hashed >> _BUCKET_SHIFT
@@ -244,6 +244,13 @@ class _Found:
         entries["hash"] = np.fromiter(map(xxh32_intdigest, self._keys), np.uint32, len(entries))
         entries["offset"], entries["due_ms"] = self._offsets, self._due_ms
         return entries
+
+
+def _first(found: Due, first_offset: int, limit: int) -> Due:
+    """Return the first events from `first_offset` on. A carried one has an entry for each copy."""
+    offsets, rows = np.unique(found.offsets, return_index=True)
+    rows = rows[offsets.searchsorted(first_offset) :][:limit]
+    return Due(found.due_ms[rows], found.offsets[rows])
 
 
 def _buckets(entries: Entries) -> Iterator[tuple[int, bytes]]:
