@@ -77,8 +77,9 @@ class NodeProcess:
         try:
             code = self._process.wait(STOP_S_MAX)
         except subprocess.TimeoutExpired:
-            self.kill()
             raise BenchError(f"the node did not stop within {STOP_S_MAX:g} s") from None
+        finally:
+            self.kill()  # This also closes the pipe, which the next `start` replaces.
         if code != 0:
             raise BenchError(f"the node exited with {code}: {self._stderr_tail()}")
         return time.monotonic() - started_s
