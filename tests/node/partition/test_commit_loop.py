@@ -77,19 +77,41 @@ async def test_an_awaited_ack_is_committed_at_once(clock):
 async def test_a_background_ack_shares_the_next_commit(clock):
     async with topic_broker(clock) as (node, client):
         request = await post_background_ack(client, await delivered(node, client))
-        await node.wait(20)
+        await node.wait(110)
         with trio.fail_after(0.001):
             await client.publish(event("next"))
             await client.reply(request)
         assert fsyncs(node) == 1
 
 
-async def test_a_background_ack_is_committed_alone_within_75_ms(clock):
+async def test_a_background_ack_is_committed_alone_within_250_ms(clock):
     async with topic_broker(clock) as (node, client):
         request = await post_background_ack(client, await delivered(node, client))
-        with trio.fail_after(0.076):
+        with trio.fail_after(0.251):
             await client.reply(request)
         assert fsyncs(node) == 1
+
+
+async def test_a_background_ack_lets_a_publish_pass_but_no_other_write(clock):
+    async with topic_broker(clock) as (node, client):
+        request = await post_background_ack(client, await delivered(node, client))
+        await client.publish(event("passes"))
+        [partition] = node.node.mode.partition_manager.open_partitions()
+        assert partition.dispatcher.progress("g").lag == 4
+        with trio.fail_after(0.001):
+            await client.subscribe("new")
+            await client.reply(request)
+
+
+async def test_leaving_a_group_does_not_wait_out_its_background_acks(clock):
+    async with topic_broker(clock) as (node, _), node.library() as db:
+        await db.publish("t", b"one")
+        with trio.fail_after(0.05):
+            async with db.consume("t", group="g") as events:
+                (await anext(aiter(events))).ack_nowait()
+                await trio.sleep(0.01)
+        [partition] = node.node.mode.partition_manager.open_partitions()
+        assert partition.dispatcher.progress("g").lag == 0
 
 
 async def test_groups_without_members_are_not_visited(clock, monkeypatch):

@@ -27,7 +27,7 @@ class BackgroundAcks:
     def __init__(self, attached: Callable[[int], Attachment | None]) -> None:
         #: Returns the subscription on a partition's leader, if there is one.
         self._attached = attached
-        self._sent: dict[ResponseFuture, list[Run]] = {}
+        self._sent: dict[ResponseFuture, tuple[Source, list[Run]]] = {}
         self._unsent: defaultdict[Source, list[Run]] = defaultdict(list)
         self._postponed = Signal()
         self._answered = Signal()
@@ -43,11 +43,11 @@ class BackgroundAcks:
             self._postpone(source, [run])
             return
         [reply] = attachment.ack(source, [run], background=True)
-        if (runs := self._sent.get(reply)) is not None:
-            runs.append(run)
+        if (sent := self._sent.get(reply)) is not None:
+            sent[1].append(run)
         else:
-            self._sent[reply] = [run]
-            reply.then(partial(self._on_response, source, reply))
+            self._sent[reply] = source, [run]
+            reply.then(partial(self._on_response, reply))
 
     async def run(self) -> None:
         """Retry the acks that could not be sent, until cancelled."""
@@ -61,6 +61,10 @@ class BackgroundAcks:
 
     async def flush(self, timeout_s: float) -> None:
         """Wait up to `timeout_s` seconds for all acks to be confirmed."""
+        # Repeating one ack as awaited makes its partition commit the earlier ones at once.
+        for source, runs in dict(self._sent.values()).items():
+            if (attachment := self._attached(source.partition)) is not None:
+                attachment.ack(source, runs[-1:])
         with anyio.move_on_after(timeout_s):
             while self:
                 await self._answered.wait()
@@ -71,8 +75,8 @@ class BackgroundAcks:
         self._unsent[source] += runs
         self._postponed.fire()
 
-    def _on_response(self, source: Source, reply: ResponseFuture, response: m.Answer) -> None:
-        runs = self._sent.pop(reply)
+    def _on_response(self, reply: ResponseFuture, response: m.Answer) -> None:
+        source, runs = self._sent.pop(reply)
         if isinstance(response, m.Failed):
             if response.retryable:
                 self._postpone(source, runs)

@@ -61,9 +61,9 @@ _READS_MAX: Final = 16
 _WINDOW_CHECK_MS: Final = 1000
 _WINDOW_CHECK_MAX_MS: Final = 60_000
 _FULL_DISK_PAUSE_S: Final = 0.1
-#: A proposal that nobody awaits waits at least this long for another to share its write group,
-#: and then for the next tick, which it shares with those of other partitions.
-_LINGER_MS: Final = 25
+#: Acks that nobody awaits are collected for this long, and then join the next write group. If none
+#: comes in the same time again, they begin one at a tick that they share with other partitions.
+_LINGER_MS: Final = 100
 _LINGER_TICK_MS: Final = 50
 _acks_of: Final = attrgetter("acks")
 
@@ -202,6 +202,9 @@ class Committer:
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
         )
+        #: Proposals that nobody awaits, and the time from which they may join a write group.
+        self._lingering: list[Proposal] = []
+        self._linger_ends_ms = 0
         #: Whether a queued proposal is awaited.
         self._is_urgent = False
         #: The proposals of a group to decide again, alone, before any in the queue.
@@ -240,7 +243,8 @@ class Committer:
     def submit(self, proposal: Proposal, *, awaited: bool = True) -> None:
         """Queue a proposal. The outcome is reported later through its callbacks.
 
-        Unless it is `awaited`, the proposal may wait some tens of milliseconds for another.
+        Unless it is `awaited`, the proposal may wait a quarter of a second, and publishes may
+        overtake it.
 
         Raises:
             Overloaded: the queue is full, or the partition is stopping. Nothing was stored.
@@ -250,14 +254,31 @@ class Committer:
             raise _copy_error(self._refusal)
         if self._stopping:
             raise Overloaded("the node is shutting down; try again when it is back")
+        if not awaited:
+            if not self._lingering:
+                self._linger_ends_ms = self._env.clock.now_ms() + _LINGER_MS
+                self._loop.writers.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
+            self._lingering.append(proposal)
+            return
+        if type(proposal) is not PublishProposal:
+            self._end_linger()
         self._queue.add(proposal)
-        if awaited:
-            self.hurry()
-        else:
-            self._loop.writers.after(_LINGER_MS, self._end_linger, _LINGER_TICK_MS)
+        self._request_turn()
 
     def hurry(self) -> None:
-        """Commit the queued proposals without waiting for others."""
+        """Commit the proposals that nobody awaited without waiting for others."""
+        self._end_linger()
+        if self._queue:
+            self._request_turn()
+
+    def _end_linger(self) -> None:
+        if self._lingering:
+            self._loop.writers.cancel(self.hurry)
+            for proposal in self._lingering:
+                self._queue.add(proposal)
+            self._lingering.clear()
+
+    def _request_turn(self) -> None:
         if not self._is_urgent:
             self._is_urgent = True
             if not self._is_busy:
@@ -304,6 +325,7 @@ class Committer:
     def stop(self) -> None:
         """Finish the queued writes, write a checkpoint, and make `run` return."""
         self._stopping = True
+        self._end_linger()
         self._schedule()
 
     def pause(self, paused: bool) -> None:
@@ -390,10 +412,6 @@ class Committer:
         self._is_busy = False
         self._schedule()
 
-    def _end_linger(self) -> None:
-        if self._queue:
-            self.hurry()
-
     def _schedule(self) -> None:
         """Ask the commit loop for the next turn, or end the task if there will be none."""
         if self._is_busy:
@@ -422,6 +440,8 @@ class Committer:
             now_ms = self._env.clock.now_ms()
             if not 0 <= now_ms - self._window_checked_ms < self._window_check_ms:
                 briefly(self._slide_window, now_ms)
+            if self._lingering and now_ms >= self._linger_ends_ms:
+                self._end_linger()
             proposals = self._admit(self._queue.take()) if self._again is None else self._again
             self._again = None
             self._is_urgent = bool(self._queue)
@@ -434,7 +454,7 @@ class Committer:
 
     def _admit(self, proposals: Sequence[Proposal]) -> Sequence[Proposal]:
         """Return the write requests that may proceed, refusing publishes if checkpoints lag."""
-        if not self._checkpointer.is_lagging:
+        if not (proposals and self._checkpointer.is_lagging):
             return proposals
         self._checkpointer.changed()  # A new leader inherits the lag before it has written anything.
         admitted = []
@@ -452,6 +472,7 @@ class Committer:
         return admitted
 
     def _take_unanswered(self) -> list[Proposal]:
+        self._end_linger()
         unanswered = [
             *(one for _, one in self._deferred),
             *(self._again or ()),
