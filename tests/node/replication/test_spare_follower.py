@@ -24,12 +24,12 @@ async def _publish_ms(leader: Partition, name: str, acks: Acks | None = None) ->
     return (trio.current_time() - began_s) * 1000
 
 
-async def test_the_spare_follower_gets_records_within_20_ms(autojump_clock: MockClock) -> None:
+async def test_the_spare_follower_gets_records_within_50_ms(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as w:
         assert await _publish_ms(await _quiet_leader(w), "one") < 1
         await trio.sleep(0.01)
         assert w["c"].log().end_lsn < w["b"].log().end_lsn == w["a"].log().end_lsn
-        await trio.sleep(0.012)
+        await trio.sleep(0.042)
         assert w["c"].records() == w["a"].records()
 
 
@@ -43,7 +43,7 @@ async def test_a_silent_preferred_follower_delays_one_commit(autojump_clock: Moc
     async with world(autojump_clock, "a", "b", "c") as w:
         leader = await _quiet_leader(w)
         w.cut_off("b")
-        assert await _publish_ms(leader, "first") < 22
+        assert await _publish_ms(leader, "first") < 52
         assert max([await _publish_ms(leader, f"{n}") for n in range(5)]) < 1
 
 

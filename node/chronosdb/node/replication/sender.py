@@ -46,9 +46,9 @@ _CALL_S: Final = 10.0
 #: The timeout grows to allow for a link this slow, shared by all concurrent requests.
 _SLOW_BYTES_PER_S: Final = 32 * 1024
 #: High watermark updates wait about this long for records to be sent with.
-_LINGER_MS: Final = 100
+_LINGER_MS: Final = 250
 #: Records that no commit waits for are collected for this long, unless they reach this size.
-_TRAIL_MS: Final = 20
+_TRAIL_MS: Final = 50
 _TRAIL_BYTES: Final = 32 * 1024
 #: The weight of one request in the average response time.
 _WEIGHT: Final = 1 / 16
