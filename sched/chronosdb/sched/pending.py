@@ -109,8 +109,9 @@ class PendingSet:
 
     def filter(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_] | None:
         """Return a mask of the `offsets` that are in the set, or None if all of them are."""
-        if len(offsets) <= _FEW and all(map(self._bitmap.__contains__, _unsigned(offsets))):
-            return None
+        if len(offsets) <= _FEW:
+            present = list(map(self._bitmap.__contains__, _unsigned(offsets)))
+            return None if all(present) else np.array(present)
         requested = _bitmap_of(offsets)
         found = self._bitmap & requested
         if len(found) == len(requested):

@@ -208,7 +208,7 @@ class Dispatcher:
             is_wanted=self._has_caught_up_reader,
             spawn=self._start_read,
         )
-        committer.listeners.append(self._prefetcher.wake)
+        committer.listeners.append(self._prefetcher.committed)
         #: Returns the first of the given events, as many as are prefetched or cached.
         self.in_memory = self._prefetcher.slices
         self._reader_until_s = 0.0

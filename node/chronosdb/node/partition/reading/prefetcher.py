@@ -28,6 +28,8 @@ _SPAN_MS: Final = 1000
 _KEEP_MS: Final = 250
 #: The checks of all partitions share turns at this interval.
 _TICK_MS: Final = 100
+#: The same for checks after commits, whose new events are cached anyway.
+_COMMIT_TICK_MS: Final = 500
 #: The pause between reads.
 _PAUSE_MS: Final = 5
 #: A reading thread competes with deliveries for the interpreter, so reads are as short as they can
@@ -64,9 +66,17 @@ class Prefetcher:
         self._until_ms = 0
         #: Whether `wake` has nothing to add: a check is imminent, a read is running, or it is closed.
         self._is_awake = False
+        #: Whether a commit since the last check has asked for another.
+        self._is_notified = False
+
+    def committed(self) -> None:
+        """Check within half a second what is due next, because the timers may have changed."""
+        if not (self._is_notified or self._is_awake):
+            self._is_notified = True
+            self._agenda.after(1, self._check, _COMMIT_TICK_MS)
 
     def wake(self) -> None:
-        """Check soon what is due next. Call this when the timers or the groups have changed."""
+        """Check soon what is due next. Call this when the groups have changed."""
         if not self._is_awake:
             self._is_awake = True
             self._agenda.after(1, self._check, _TICK_MS)
@@ -100,6 +110,7 @@ class Prefetcher:
 
     def _check(self) -> None:
         now_ms, cached = self._clock.now_ms(), self._fetcher.cached
+        self._is_notified = False
         self._drop_outdated(now_ms)
         next_ms = self._timers.next_wakeup_ms() if self._is_wanted() else None
         start_ms = None if next_ms is None else max(next_ms, self._until_ms, now_ms)

@@ -17,7 +17,7 @@ from typing import Final
 import msgspec
 import numpy as np
 
-from chronosdb.node.partition.stored.due import Due, Int64s, joined
+from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, joined
 from chronosdb.node.partition.views.due_counts import DueCounts
 from chronosdb.node.partition.views.slices import (
     BEGINNING_MS,
@@ -198,6 +198,9 @@ class Timers:
         """Take at most `limit` timers due at `now_ms` out of the wheel; the caller fires them."""
         assert not self._incoming
         self._keep_share(now_ms)
+        if (wakeup_ms := self.next_wakeup_ms()) is None or wakeup_ms > now_ms:
+            self._taken_ms = None
+            return NOTHING
         due = Due(*self.wheel.expire(now_ms, limit))
         if self._horizon_ms is not None:
             taken = [due]
