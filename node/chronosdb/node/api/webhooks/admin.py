@@ -34,8 +34,8 @@ logger = logging.getLogger(__name__)
 
 _TIMEOUT_MS: Final = 30_000
 _CONCURRENCY: Final = 16
-#: Retries span about three days. A sender extends its leases, so they can be short, and the events
-#: of a node that dies return soon.
+#: Retries span about three days. Leases are short, so that a failed node's events are redelivered
+#: soon. A running sender extends its leases.
 _GROUP_DEFAULTS: Final = {
     "max_attempts": 20,
     "backoff_ms": 5_000,

@@ -73,7 +73,8 @@ class Guard:
                 "api_disabled",
                 f"try /health, /ready or /metrics. The API and dashboard are off: {self._disabled}",
             )
-        # Whoever may publish chooses a webhook's body. No node knows all addresses of this port.
+        # Publishers choose a webhook's body, so a webhook must not reach this API. The check uses
+        # the header, because a node does not know every address that leads to this port.
         if header(scope, b"user-agent") == WEBHOOK_AGENT:
             raise HttpError(403, "foreign_origin", "a webhook may not call the API of a node")
         host, origin = header(scope, b"host").lower(), header(scope, b"origin").lower()
