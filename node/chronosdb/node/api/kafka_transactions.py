@@ -18,6 +18,7 @@ import trio
 from msgspec.structs import replace
 
 from chronosdb.node.api.locator import Locator
+from chronosdb.node.api.transactions import COPIES_MAX
 from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, Broker
 from chronosdb.node.broker.relay import entry_of
 from chronosdb.node.broker.router import RELAY, await_callback_in_time
@@ -147,6 +148,11 @@ class KafkaTransactions:
         limits.check_due(max(effects.batch.due), self._env.clock.now_ms())
         routed = {index: effects}
         if cancels := [i for i, verb in enumerate(effects.verbs) if verb]:
+            if len(cancels) * info.partitions > COPIES_MAX:
+                raise InvalidArgument(
+                    f"a batch's cancellations times its topic's partitions exceed {COPIES_MAX}:"
+                    " lower batch.size"
+                )
             some = effects.select(cancels)
             places = await self._locator.route(info, some)
             routed = {place: some.select(rows) for place, rows in places.items()} | routed

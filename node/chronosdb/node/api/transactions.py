@@ -29,7 +29,7 @@ from chronosdb.wire.limits import MAX_ACK_RUNS
 #: The longest that a transaction without an input event waits for its effects to become visible.
 _FLUSH_S: Final = 1.0
 #: A cancel or reschedule without a key may be copied to every partition of its topic.
-_COPIES_MAX: Final = 100_000
+COPIES_MAX: Final = 100_000
 
 
 class Transactions:
@@ -102,10 +102,10 @@ class Transactions:
                     verb >= Verb.CANCEL and not key for verb, key in rows
                 )
             checked.append((topic, effects))
-        if copies > _COPIES_MAX:
+        if copies > COPIES_MAX:
             raise InvalidArgument(
                 "a cancel or reschedule without a key goes to every partition, and this transaction"
-                f" would need more than {_COPIES_MAX} copies: pass keys, or split the transaction"
+                f" would need more than {COPIES_MAX} copies: pass keys, or split the transaction"
             )
         return checked
 

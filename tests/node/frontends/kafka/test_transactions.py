@@ -1,13 +1,16 @@
 """Kafka transactions take place all and once, or not at all (I20)."""
 
+import json
 from contextlib import asynccontextmanager
 
 import pytest
 import trio
 
 from chronosdb.client import Conflict
+from chronosdb.node.api import kafka_transactions
 from chronosdb.node.api.access import ANONYMOUS
 from chronosdb.node.frontends.kafka.schema import ErrorCode
+from chronosdb.node.partition.stored.describe import describe
 from chronosdb.node.partition.writing import producers
 from tests.node.backup.support import source
 from tests.node.groups.test_erasure import CANARY, finished, holders
@@ -175,6 +178,28 @@ async def test_a_member_that_loses_its_partitions_meanwhile_cannot_add_offsets(c
         assert await producer.send_offset(3, leader) is ErrorCode.illegal_generation
 
 
+async def test_the_first_versions_name_no_member_and_know_no_fencing(clock):
+    async with producing(clock) as (node, _, producer):
+        await stable_pair(node)
+        request, identity = producer.raw.request, producer.identity
+        topics = [{"name": "t", "partitions": [{"committed_offset": 4}]}]
+        await request("add_offsets_to_txn", 0, group_id="g", **identity)
+        await request("txn_offset_commit", 0, group_id="g", topics=topics, **identity)
+        await request("end_txn", 0, committed=True, **identity)
+        assert await stable_offset(node) == 4
+        await Producer.start(node)
+        assert (await request("end_txn", 0, **identity)).error_code.name == "invalid_producer_epoch"
+
+
+async def test_the_log_dump_describes_a_transaction(clock):
+    async with producing(clock) as (node, _, producer):
+        await producer.write(record(event_id="a"))
+        await producer.send_offset(7, await Member.connect(node))
+        await producer.end(commit=False)
+        dump = json.dumps(list(map(describe, partition_of(node, LOG).history().log.scan())))
+        assert all(part in dump for part in ('"message_id": "a"', '"start": 7', '"aborted"'))
+
+
 async def test_ids_deduplicate_and_cancel_as_outside_transactions(clock):
     async with producing(clock, partitions=2) as (node, db, producer):
         await producer.raw.produce(record(event_id="timer", delay_ms=5000), partition=1)
@@ -205,11 +230,13 @@ async def test_limits(clock, monkeypatch):
     monkeypatch.setattr(producers, "TRANSACTION_BYTES_MAX", 5000)
     monkeypatch.setattr(producers, "TOTAL_BYTES_MAX", 6000)
     monkeypatch.setattr(producers, "OPEN_MAX", 2)
+    monkeypatch.setattr(kafka_transactions, "COPIES_MAX", 1)
     async with producing(clock, max_delay_ms=1000) as (node, _, first):
         second, third = await Producer.start(node, "2"), await Producer.start(node, "3")
         assert await first.begin(partition=1) is ErrorCode.unknown_topic_or_partition
         await first.write(bytes(3000))
         assert await first.send(record(delay_ms=2000)) is ErrorCode.invalid_record
+        assert await first.send(*[record(None, event_id="a")] * 2) is ErrorCode.invalid_record
         assert await first.send(bytes(3000)) is ErrorCode.invalid_record
         assert "commit more often" in first.result.error_message
         await second.begin()
