@@ -202,9 +202,6 @@ class Committer:
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
         )
-        #: Proposals that nobody awaits, and the time from which they may join a write group.
-        self._lingering: list[Proposal] = []
-        self._linger_ends_ms = 0
         #: Whether a queued proposal is awaited.
         self._is_urgent = False
         #: The proposals of a group to decide again, alone, before any in the queue.
@@ -255,10 +252,8 @@ class Committer:
         if self._stopping:
             raise Overloaded("the node is shutting down; try again when it is back")
         if not awaited:
-            if not self._lingering:
-                self._linger_ends_ms = self._env.clock.now_ms() + _LINGER_MS
-                self._loop.writers.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
-            self._lingering.append(proposal)
+            self._queue.linger(proposal, self._env.clock.now_ms() + _LINGER_MS)
+            self._loop.writers.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
             return
         if type(proposal) is not PublishProposal:
             self._end_linger()
@@ -272,11 +267,8 @@ class Committer:
             self._request_turn()
 
     def _end_linger(self) -> None:
-        if self._lingering:
+        if self._queue.end_linger():
             self._loop.writers.cancel(self.hurry)
-            for proposal in self._lingering:
-                self._queue.add(proposal)
-            self._lingering.clear()
 
     def _request_turn(self) -> None:
         if not self._is_urgent:
@@ -440,7 +432,7 @@ class Committer:
             now_ms = self._env.clock.now_ms()
             if not 0 <= now_ms - self._window_checked_ms < self._window_check_ms:
                 briefly(self._slide_window, now_ms)
-            if self._lingering and now_ms >= self._linger_ends_ms:
+            if now_ms >= self._queue.linger_ends_ms:
                 self._end_linger()
             proposals = self._admit(self._queue.take()) if self._again is None else self._again
             self._again = None

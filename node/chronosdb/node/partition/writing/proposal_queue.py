@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Sequence
+from math import inf
 from typing import Final
 
 from chronosdb.node.partition.writing.staging import Proposal
@@ -23,6 +24,10 @@ class ProposalQueue:
         self._queue: deque[Proposal] = deque()
         #: Invariant: bytes of the publishes in the queue.
         self._nbytes = 0
+        #: Requests that nobody awaits. They are not in the queue until `end_linger`.
+        self._lingering: list[Proposal] = []
+        #: When the first of them has waited long enough.
+        self.linger_ends_ms = inf
 
     def __bool__(self) -> bool:
         return bool(self._queue)
@@ -37,6 +42,18 @@ class ProposalQueue:
                 raise Overloaded(f"the write queue is full ({self._nbytes} bytes); slow down")
             self._nbytes += proposal.nbytes
         self._queue.append(proposal)
+
+    def linger(self, proposal: Proposal, until_ms: int) -> None:
+        """Hold a request back, so that more acks can join it."""
+        self._lingering.append(proposal)
+        self.linger_ends_ms = min(self.linger_ends_ms, until_ms)
+
+    def end_linger(self) -> bool:
+        """Queue the requests that were held back, and return whether there were any."""
+        lingering, self._lingering, self.linger_ends_ms = self._lingering, [], inf
+        for proposal in lingering:
+            self.add(proposal)
+        return bool(lingering)
 
     def take(self) -> list[Proposal]:
         """Dequeue the requests for the next group commit. One marked `exclusive` is taken alone."""
