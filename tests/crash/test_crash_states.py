@@ -29,6 +29,14 @@ def tallies() -> dict[int, Tally]:
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("number", [2, 3], ids=["log", "journal"])
+def test_no_crash_state_of_one_script_violates_a_guarantee(number: int) -> None:
+    tally = run_script(number)
+    assert tally.states
+    assert not tally.violations, tally.violations[:3]
+
+
+@pytest.mark.soak
 def test_no_crash_state_violates_a_guarantee(tallies: dict[int, Tally]) -> None:
     """Covers the first scripts only. Use `python -m tests.crash` for more."""
     total = Tally()

@@ -104,7 +104,7 @@ async def test_ctrl_c_ends_a_command_that_waits_for_stdin(start_node: StartNode)
         assert process.stderr.read().startswith(b"It is safe to run the import again")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_pending_list_output_can_be_piped_to_publish(start_node: StartNode) -> None:
     """The copied events keep their ids and due times."""
     node = await start_node()
@@ -120,7 +120,7 @@ async def test_pending_list_output_can_be_piped_to_publish(start_node: StartNode
         assert copy[name] == row[name]
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_exit_code_says_whether_an_event_was_changed(start_node: StartNode) -> None:
     """Exit codes are 0 (done), 3 (no such event) and 5 (too late), with or without --json."""
     node = await start_node()

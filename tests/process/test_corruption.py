@@ -90,7 +90,7 @@ async def test_a_torn_tail_is_truncated_and_reported(start_node: StartNode) -> N
     assert evidence(node).violations == []
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_missing_segment_prevents_startup(start_node: StartNode) -> None:
     node, _, segment = await filled(start_node)
     await node.start()
@@ -103,7 +103,7 @@ async def test_a_missing_segment_prevents_startup(start_node: StartNode) -> None
     assert str(segment.parent) in str(refused.value)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_corrupt_journal_stops_the_start_until_the_loss_is_accepted(
     start_node: StartNode,
 ) -> None:

@@ -42,7 +42,7 @@ async def stored(db):
     return {e.message_id: e.payload async for e in db.replay("t")}
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_the_command_erases_a_key_through_a_kill(tmp_path):
     async with NodeProcess(tmp_path / "data", tmp_path / "log", FLAGS) as node:
         await node.start()

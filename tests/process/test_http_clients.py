@@ -61,6 +61,7 @@ async def test_the_shell_examples_combine(tmp_path):
     assert "not a receipt" in placeholder["detail"]
 
 
+@pytest.mark.soak
 @needs(MODULES.exists(), "needs `npm install --no-package-lock --prefix tests/process/typescript`")
 async def test_a_generated_typescript_client_compiles_and_runs_a_worker(tmp_path):
     project = tmp_path / "project"

@@ -38,6 +38,7 @@ async def test_a_node_raises_its_open_file_limit(start_node: StartNode) -> None:
         assert not (await db.publish("wide", b"x")).duplicate
 
 
+@pytest.mark.soak
 async def test_more_partitions_than_descriptors_are_served(start_node: StartNode) -> None:
     """All are written, replayed from the journal after a kill, read and acked."""
     partitions, limit = 150, 128

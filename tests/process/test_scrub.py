@@ -16,7 +16,7 @@ def overwrite(node, old, new):
         file.write(new)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_corruption_of_every_replica_is_reported_and_one_good_replica_repairs_it(tmp_path):
     cluster = Cluster(
         tmp_path, ("--http", "off", "--scrub-interval", "1s", "--segment-bytes", "1MB")

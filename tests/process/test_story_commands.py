@@ -9,7 +9,7 @@ import pytest
 from tests.process.harness import TOPIC, chronos, client
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_an_operator_finds_a_failure_retries_it_and_withdraws_the_rest(start_node):
     node = await start_node()
     async with client(node) as db, db.consume(TOPIC, group="g", mode="shared") as events:

@@ -71,6 +71,7 @@ async def publishing(servers: str, topic: str = TOPIC, **credentials) -> AsyncIt
         assert await db.count_pending(topic) == len(sent) > 0
 
 
+@pytest.mark.soak
 async def test_a_generated_cluster_changes_its_ca_under_load(tmp_path: Path, monkeypatch) -> None:
     first, old, new = free_ports(6)[0], tmp_path / "old", tmp_path / "new"
     ports = {"n1": first, "n2": first + 2, "n3": first + 4}

@@ -11,7 +11,7 @@ from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, chronos, client, now_ms
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_top_and_status_report_the_node_state(start_node: StartNode) -> None:
     """Both commands support text and JSON. Without a terminal, top exits by itself."""
     node = await start_node()

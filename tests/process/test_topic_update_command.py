@@ -7,7 +7,7 @@ import pytest
 from tests.process.harness import TOPIC, NodeProcess, chronos, client
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_new_node_accepts_an_update_and_keeps_it_after_a_kill(tmp_path):
     async with NodeProcess(tmp_path / "data", tmp_path / "log", ("--http", "off")) as node:
         await node.start()

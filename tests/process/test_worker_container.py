@@ -72,6 +72,7 @@ async def test_a_worker_waits_answers_probes_and_ends_at_its_limit(site) -> None
     assert (await db.groups("jobs"))[0].lag == 4
 
 
+@pytest.mark.soak
 async def test_processes_are_replaced_and_drain_on_a_signal_to_the_group(site) -> None:
     db, start = site
     await db.create_topic("jobs")
@@ -136,6 +137,7 @@ async def test_a_process_that_never_gets_the_gil_back_exits(site, monkeypatch) -
         assert "in job" in worker.output
 
 
+@pytest.mark.soak
 async def test_a_call_that_keeps_the_gil_outlasts_the_ack_and_idle_timeouts(start_node, tmp_path):
     node = await start_node("--handshake-timeout", "2s", "--idle-timeout", "2s")
     (tmp_path / "app.py").write_text(APPLICATION)

@@ -41,7 +41,7 @@ def test_a_bad_disk_causes_no_outage_or_false_alert(seed):
     assert run(seed, trouble_s=4, nodes=3).violations == ()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_a_run_is_the_same_in_another_process() -> None:
     """The digest depends on neither the hash seed nor earlier runs in the process."""
     here = run(7, trouble_s=6).digest

@@ -160,6 +160,7 @@ async def test_a_survivor_that_lost_a_log_serves_the_rest(autojump_clock):
             await publish(db, "new")
 
 
+@pytest.mark.soak
 async def test_recovery_survives_power_cuts(autojump_clock):
     async with cluster(autojump_clock) as nodes:
         expected = await lose_cluster(nodes)

@@ -6,7 +6,7 @@ from tests.node.backup.drill import BATCH, backup_and_restore
 from tests.process.harness import chronos
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_backup_taken_under_load_restores_event_by_event(tmp_path):
     report = await backup_and_restore(tmp_path, "node", "node", faults=False)
     assert report["events_checked"] >= 3 * BATCH

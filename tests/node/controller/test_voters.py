@@ -37,7 +37,7 @@ async def test_a_voter_needed_for_the_majority_cannot_be_removed(clock: MockCloc
         await db.publish("t", b"y")
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_non_voter_rejoins_after_all_its_peers_were_replaced(clock: MockClock) -> None:
     new = ("n5", "n6", "n7")
     async with cluster(clock) as nodes, nodes.library() as db:

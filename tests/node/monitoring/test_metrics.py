@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import numpy as np
+import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from chronosdb.node.monitoring.prometheus import OTHER_TOPICS, TOPICS_MAX, page
@@ -28,6 +29,7 @@ def reading(topic: str, *, published: int = 0, pending: int = 0, lag: int = 0) -
     return one
 
 
+@pytest.mark.soak
 def test_topics_beyond_the_limit_are_summed() -> None:
     topics = [reading(f"t{n}", published=1, pending=2, lag=n) for n in range(TOPICS_MAX + 7)]
     published = samples(topics, "chronosdb_events_published_total")

@@ -37,9 +37,11 @@ async def scenario(node: Broker, checker: CheckingClient) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("torn", [soak(False), True], ids=["clean", "torn"])
-async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(clock, torn):
-    for n in count(1):
+@pytest.mark.parametrize(
+    ("torn", "step"), [soak(False, 1), soak(True, 1), (True, 7)], ids=["clean", "torn", "sample"]
+)
+async def test_a_power_cut_at_any_disk_call_breaks_no_guarantee(clock, torn, step):
+    for n in count(1, step):
         async with broker(clock, seed=n, checkpoint_interval_ms=2000) as node:
             checker = CheckingClient(node)
             node.disk.cut_power_at(n)

@@ -122,10 +122,12 @@ def expect(snapshot: Snapshot) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("torn", [soak(False), True], ids=["clean", "torn"])
-async def test_a_power_cut_at_any_disk_call_of_a_pass_loses_nothing(clock, torn):
+@pytest.mark.parametrize(
+    ("torn", "step"), [soak(False, 1), soak(True, 1), (True, 7)], ids=["clean", "torn", "sample"]
+)
+async def test_a_power_cut_at_any_disk_call_of_a_pass_loses_nothing(clock, torn, step):
     starts = set()
-    for n in count(1):
+    for n in count(1, step):
         async with broker(clock, seed=n, **NODE) as node:
             client = await node.connect()
             await fill(node, client)

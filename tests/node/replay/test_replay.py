@@ -265,6 +265,7 @@ async def fail_at_the_first(replay: Replay) -> None:
         one.offset // 0
 
 
+@pytest.mark.soak
 async def test_abandoning_an_iteration_ends_its_streams(clock: MockClock) -> None:
     async with broker(clock) as node, node.library(timeout_s=60) as db:
         await fill(db, 300)

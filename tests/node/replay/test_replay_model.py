@@ -227,6 +227,7 @@ def test_every_order_returns_each_event_in_the_range_once(seed: int) -> None:
     trio.run(check, clock, seed, clock=clock)
 
 
+@pytest.mark.soak
 @settings(max_examples=12, deadline=None)
 @given(seed=st.integers(0, 2**32))
 def test_tiny_windows_and_pages_give_the_same_results(seed: int) -> None:

@@ -282,6 +282,7 @@ async def test_a_restarted_follower_of_an_idle_partition_learns_the_high_waterma
         assert replica.state.applied_lsn == end
 
 
+@pytest.mark.soak
 async def test_idle_partitions_send_no_requests(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", partitions=50) as w:
         await w.leader()

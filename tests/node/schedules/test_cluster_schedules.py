@@ -196,7 +196,7 @@ async def test_an_outage_longer_than_the_dedup_window_duplicates_nothing(
         assert_all_once([*{d.message_id: d for d in got}.values()])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_leaderless_partition_delays_only_its_own_occurrences(
     clock: MockClock,
 ) -> None:
@@ -222,7 +222,7 @@ async def test_a_leaderless_partition_delays_only_its_own_occurrences(
         assert_all_once([*{(d.partition, d.offset): d for d in got}.values()])
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_occurrences_stored_while_a_partition_is_down_are_not_duplicated(
     clock: MockClock,
 ) -> None:

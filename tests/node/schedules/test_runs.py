@@ -118,6 +118,7 @@ async def test_a_repeated_trigger_stores_one_event(clock: MockClock, skip) -> No
         assert [event.schedule_ts async for event in db.replay("t")] == [START_MS]
 
 
+@pytest.mark.soak
 async def test_runs_do_not_overlap_through_a_failover(clock: MockClock) -> None:
     async with cluster(clock) as nodes:
         await nodes.topic(partitions=PARTITIONS)

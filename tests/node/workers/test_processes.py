@@ -171,7 +171,7 @@ async def test_a_killed_worker_restarts_without_affecting_the_other(two: Workers
         assert f'chronosdb_worker_restarts_total{{worker="{name}"}} 1.0' in page
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_workers_end_with_their_supervisor_and_grow_in_number(two: Workers) -> None:
     """After `kill -9`, a start with fewer workers is rejected, and one with more rebalances."""
     async with connect(two.address) as db:
@@ -190,7 +190,7 @@ async def test_workers_end_with_their_supervisor_and_grow_in_number(two: Workers
         await read_back(db, 200)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.skipif(not socket.has_dualstack_ipv6(), reason="this machine has no IPv6")
 async def test_workers_start_on_the_ipv6_wildcard_address(tmp_path: Path) -> None:
     first = free_ports(3)[0]

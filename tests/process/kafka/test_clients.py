@@ -81,6 +81,7 @@ async def test_python_clients(kind, tmp_path):
     await run_side_by_side(["Confluent", "KafkaPython", "Aiokafka"], kind, tmp_path)
 
 
+@pytest.mark.soak
 @pytest.mark.skipif(
     not HAS_TOOLS and "CHRONOSDB_TEST_KAFKA_TOOLS" not in os.environ,
     reason="needs kcat, and `npm install --no-package-lock --prefix tests/process/kafka`",
