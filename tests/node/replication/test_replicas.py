@@ -11,6 +11,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -428,3 +429,14 @@ async def test_records_of_earlier_epochs_commit_only_with_the_epoch_record(
             seen.add(status.high_watermark)
         assert max(seen) > epoch.lsn
         assert [lsn for lsn in seen if committed < lsn <= epoch.lsn] == []
+
+
+async def test_a_replica_that_opens_while_the_node_fails_hides_no_error(
+    autojump_clock: MockClock,
+) -> None:
+    async with world(autojump_clock, "a") as w:
+        manager, late = w["a"].replica_manager, PartitionId(FIRST.topic, FIRST.topic_id, 1)
+        manager._stopping.set()  # This ends `run`, as another replica's disk error does.
+        with trio.move_on_after(1) as cancelled_by_the_node:
+            await manager.hold(late, w.assignments[FIRST], w["a"].plan(late))
+        assert cancelled_by_the_node.cancelled_caught

@@ -187,11 +187,12 @@ class ReplicaManager:
         """Add a replica. Returns once its log is open or has failed to open."""
         key = _key(identity)
         assert key not in self._replicas, identity
-        assert self._nursery is not None
         replica = Replica(self._context, opened, assignment)
         await replica.open()
         # Opening cannot be interrupted, so startup may have been cancelled meanwhile.
         await trio.lowlevel.checkpoint_if_cancelled()
+        if self._nursery is None:  # A disk error has ended `run`, and is stopping the node.
+            await trio.sleep_forever()
         self._replicas[key] = replica
         self._nursery.start_soon(replica.run)
 
