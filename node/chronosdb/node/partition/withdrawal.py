@@ -74,6 +74,8 @@ class Withdrawals:
 
     def lose_leases(self, name: str) -> None:
         """Record that a group's members may hold deliveries which its queue does not know of."""
+        if len(self._lost) > 2 * len(groups := self._state.groups):  # Forget deleted groups.
+            self._lost = {one: lost for one, lost in self._lost.items() if one in groups}
         self._lost[name] = self._committer.end_position, self._clock.monotonic_ms()
 
     @asynccontextmanager
