@@ -45,9 +45,11 @@ async def test_a_step_back_fires_nothing_twice(clock):
         assert await client.drain(2 * HOUR_MS) == []
 
 
-async def test_a_delivery_after_a_step_back_does_not_look_early(clock):
+@pytest.mark.parametrize("names", ["a", "ab"], ids=["alone", "in a batch"])
+async def test_a_delivery_after_a_step_back_does_not_look_early(clock, names):
     async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS + 1000))
+        for name in names:
+            await client.publish(event(name, START_MS + 1000))
         await node.advance(1000)
         node.step_clock(-HOUR_MS)
         await client.subscribe()

@@ -107,7 +107,8 @@ def test_no_flipped_bit_in_a_file_changes_an_event():
         indexed_log.check(indexed_log.by_due())
 
 
-def test_a_corrupt_body_in_the_log_is_an_error():
+@pytest.mark.parametrize("offsets", [[7], [7, 20]], ids=["alone", "among others"])
+def test_a_corrupt_body_in_the_log_is_an_error(offsets):
     """Check guarantee I14."""
     indexed_log = Indexed()
     indexed_log.publish(plain_rows(50))
@@ -117,7 +118,7 @@ def test_a_corrupt_body_in_the_log_is_an_error():
         path, indexed_log.disk.read_file(path).index(indexed_log.rows[7].payload)
     )
     with pytest.raises(CorruptRecord):
-        indexed_log.pages([7])
+        indexed_log.pages(offsets)
 
 
 def test_a_file_of_records_that_were_replaced_is_not_used():
