@@ -182,10 +182,11 @@ def test_a_jump_of_a_century_expires_every_timer_in_order():
     assert fired == sorted(timers)
 
 
-def test_after_a_step_back_a_timer_waits_for_the_clock_to_reach_it_again():
+@pytest.mark.parametrize("others", [0, 100], ids=["few", "many"])
+def test_after_a_step_back_a_timer_waits_for_the_clock_to_reach_it_again(others):
     wheel = Wheel(0)
     assert expire(wheel, 5_000) == []
-    insert(wheel, [(3_000, 1), (4_000, 2)])
+    insert(wheel, [(3_000, 1), (4_000, 2), *((4_500, 3 + n) for n in range(others))])
     assert expire(wheel, 2_999) == []
     assert wheel.next_wakeup_ms() == 3_000
     assert expire(wheel, 3_000) == [(3_000, 1)]

@@ -32,13 +32,17 @@ class Gauge:
 @pytest.fixture
 def gauge(monkeypatch: pytest.MonkeyPatch) -> Gauge:
     found = Gauge()
-    add = Outbox.add
 
-    def measured(self: Outbox, frame: bytes, *, immediate: bool) -> None:
-        add(self, frame, immediate=immediate)
-        found.most = max(found.most, self._nbytes)
+    def measured(queue):
+        def call(self: Outbox, frame: bytes, **options):
+            result = queue(self, frame, **options)
+            found.most = max(found.most, self._nbytes)
+            return result
 
-    monkeypatch.setattr(Outbox, "add", measured)
+        return call
+
+    monkeypatch.setattr(Outbox, "add", measured(Outbox.add))
+    monkeypatch.setattr(Outbox, "hold", measured(Outbox.hold))
     return found
 
 

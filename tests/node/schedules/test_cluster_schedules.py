@@ -181,7 +181,7 @@ async def test_an_outage_longer_than_the_dedup_window_duplicates_nothing(
         member = await attached(nodes, "a", mode="shared")
         got = await member.drain(5_000)
         _fail_progress_commits(raft_leader, monkeypatch)
-        got += await member.drain(4_200)
+        got += await member.drain(9_200)  # Some unrecorded occurrences fire before the outage.
         await member.ack(*got)
         for node in nodes.running:
             await node.kill()
