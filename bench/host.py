@@ -8,13 +8,21 @@ from pathlib import Path
 
 
 def free_ports(count: int) -> range:
-    """Return `count` consecutive loopback ports that are currently free."""
+    """Return `count` consecutive loopback ports that are free, and reserve them for a minute."""
     while True:
         with socket.create_server(("127.0.0.1", 0)) as server, suppress(OSError, OverflowError):
             first = server.getsockname()[1]
             for port in range(first + 1, first + count):
-                socket.create_server(("127.0.0.1", port)).close()
+                with socket.create_server(("127.0.0.1", port)) as other:
+                    _reserve(other)
+            _reserve(server)
             return range(first, first + count)
+
+
+def _reserve(server: socket.socket) -> None:
+    """Put a port in TIME_WAIT: the kernel then assigns it to nobody, but a server can bind it."""
+    with socket.create_connection(server.getsockname()):
+        server.accept()[0].close()
 
 
 def resident_bytes(pid: int, field: str = "VmRSS") -> int:

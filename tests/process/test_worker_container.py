@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import re
 import signal
-import socket
 
 import httpx
 import pytest
 import trio
 
+from bench.host import free_ports
 from chronosdb.client import Event, connect
 from tests.process.programs import Program
 
@@ -40,8 +40,7 @@ async def site(start_node, tmp_path):
 
 
 def free_address() -> str:
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-        return f"127.0.0.1:{listener.getsockname()[1]}"
+    return f"127.0.0.1:{free_ports(1)[0]}"
 
 
 async def answers(url: str, text: str) -> int:

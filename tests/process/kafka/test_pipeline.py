@@ -16,7 +16,7 @@ from chronosdb.client import Event, connect
 from tests.node.workers.test_processes import Workers
 from tests.process.kafka.deployments import KafkaCluster
 
-pytestmark = [pytest.mark.slow, pytest.mark.soak, pytest.mark.timeout(240)]
+pytestmark = pytest.mark.soak
 
 PARTITIONS = 4
 
