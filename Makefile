@@ -28,7 +28,7 @@ demo: $(READY) ## run a node, fire events, kill -9 it and check the guarantees; 
 cluster: $(READY) ## run three local nodes, kill -9 one and check for loss; Ctrl-C stops them
 	$(BIN)/chronos demo --cluster
 
-test: $(READY) ## run all tests except the soak tests (about 6 minutes on two cores)
+test: $(READY) ## run all tests except the soak tests (under 10 minutes on two cores)
 	$(PYTEST) -m "not soak"
 
 test-fast: $(READY) ## run the tests that take under a second each

@@ -290,6 +290,7 @@ def test_an_unused_temporary_queue_expires(connection, monkeypatch):
         queue.consume("tag", pytest.fail)
 
 
+@pytest.mark.soak
 def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path):
     address = f"127.0.0.1:{free_port()}"
     with Connection(f"chronos://{address}?timeout=1s") as connection:

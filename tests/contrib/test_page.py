@@ -32,6 +32,7 @@ def blocks(heading: str) -> list[str]:
     return [step.body for step in steps(section)]
 
 
+@pytest.mark.soak
 async def test_the_django_example_runs_with_tracing(server, tmp_path):
     (settings, tasks, command), [tracing] = blocks("Django Tasks"), blocks("OpenTelemetry")
     write_site(tmp_path, {"INSTALLED_APPS": ["django_tasks"] * (FRAMEWORK == "django_tasks")})
@@ -56,6 +57,7 @@ async def test_the_django_example_runs_with_tracing(server, tmp_path):
         assert producer in worker.output.partition('"name": "process django.default"')[2]
 
 
+@pytest.mark.soak
 async def test_the_outbox_example_runs(server, tmp_path, monkeypatch):
     program, commands = blocks("SQL outbox")
     init, run = (shlex.split(line, comments=True) for line in commands.splitlines())

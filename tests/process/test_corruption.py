@@ -43,7 +43,7 @@ def flip(path: Path, position: int) -> None:
     path.write_bytes(content)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_corruption_in_the_middle_prevents_startup(start_node: StartNode) -> None:
     """The node and `log verify` both report the file and LSN, and the file is unchanged."""
     node, _, segment = await filled(start_node)
@@ -67,7 +67,7 @@ async def test_corruption_in_the_middle_prevents_startup(start_node: StartNode) 
     assert "1 of 1 log" in verified.err
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_torn_tail_is_truncated_and_reported(start_node: StartNode) -> None:
     """A partial record after the last sync is removed, and acknowledged events survive."""
     node, tally, segment = await filled(start_node)

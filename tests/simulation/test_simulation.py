@@ -33,7 +33,7 @@ def test_a_cluster_run_has_no_violations(seed: int) -> None:
     assert run(seed, trouble_s=10, nodes=3).violations == ()
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.parametrize(
     "seed", [92, 6300014], ids=["unreadable replica in the quorum", "truncated and reassigned"]
 )

@@ -17,7 +17,6 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import LeaseLost
 from tests.support.in_process import Broker, topic_broker
 from tests.support.raw_client import Delivery, RawClient, event
-from tests.support.soak import soak
 
 MEMBERS = 64
 EVENTS = 3000
@@ -131,8 +130,8 @@ class MemberPool:
             self.ledger.acked(delivery, sent_ms, self.node.now_ms)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", [soak(0), 1, soak(2)])
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", [0, 1, 2])
 async def test_leases_never_overlap_and_all_events_are_settled(clock: MockClock, seed: int) -> None:
     """I8 and I16, with members killed at random."""
     rng = Random(seed)

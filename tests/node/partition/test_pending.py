@@ -14,7 +14,6 @@ from chronosdb.wire.batch import NOW
 from tests.node.partition.support import HOUR_MS, change, restart
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.raw_client import RawClient, event
-from tests.support.soak import soak_after
 
 EVER = (-(2**63) + 1, 2**62 + 1)
 
@@ -222,8 +221,8 @@ async def test_get_shows_the_new_due_time_of_a_moved_event_after_it_fired(clock)
             await restart(node, client)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("seed", soak_after(1, range(6)))
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(6))
 async def test_pending_equals_published_minus_fired_and_cancelled(clock, seed):
     """Check guarantee I13."""
     random = Random(seed)

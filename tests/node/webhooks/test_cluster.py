@@ -11,7 +11,6 @@ from chronosdb.client import Conflict, Event
 from tests.support.http_api import Api
 from tests.support.in_cluster import Cluster
 from tests.support.seeded_trio import schedule_by
-from tests.support.soak import soak_after
 from tests.support.webhooks import ADDRESS, ALLOW, URL, after, hang, internet, letters, publish
 
 
@@ -31,7 +30,8 @@ async def hooked_cluster(_clock, seed=0, level=None):
         await nodes.stop()
 
 
-@pytest.mark.parametrize("seed", soak_after(1, range(2)))
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(2))
 async def test_every_event_arrives_and_none_early_while_everything_fails(clock, seed):
     rng, count = Random(seed), 150
     async with hooked_cluster(clock, seed) as (nodes, db, net):

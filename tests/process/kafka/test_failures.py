@@ -15,7 +15,6 @@ from confluent_kafka.admin import AdminClient
 from chronosdb.client import connect
 from tests.process.harness import now_ms
 from tests.process.kafka.deployments import KafkaCluster, deployed
-from tests.support.soak import soak_after
 
 pytestmark = pytest.mark.slow
 
@@ -106,7 +105,8 @@ async def checked_load(servers, bootstrap, strategy):
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("strategy", soak_after(1, ["cooperative-sticky", "range"]))
+@pytest.mark.soak
+@pytest.mark.parametrize("strategy", ["cooperative-sticky", "range"])
 async def test_a_member_is_killed_in_mid_rebalance(strategy, tmp_path):
     async with (
         deployed("standalone", tmp_path) as addresses,

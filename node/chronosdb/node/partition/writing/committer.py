@@ -61,8 +61,8 @@ _READS_MAX: Final = 16
 _WINDOW_CHECK_MS: Final = 1000
 _WINDOW_CHECK_MAX_MS: Final = 60_000
 _FULL_DISK_PAUSE_S: Final = 0.1
-#: Acks that nobody awaits are collected for this long, and then join the next write group. If none
-#: comes in the same time again, they begin one at a tick that they share with other partitions.
+#: Acks that nobody awaits are collected for this long, and then join the next write group. After
+#: twice this time they get their own commit, at a tick that all partitions share.
 _LINGER_MS: Final = 100
 _LINGER_TICK_MS: Final = 50
 _acks_of: Final = attrgetter("acks")
