@@ -184,7 +184,7 @@ class PartitionScript:
         )
         self._disk.mkdir(DATA.partitions)
         loop, is_journaled = CommitLoop(env, DiskCounters()), self._rng.random() < 0.8
-        loop.use(_replayed(self._disk).create(LOG), lambda: is_journaled, may_block=False)
+        loop.use(_replayed(self._disk).create(LOG), lambda: is_journaled)
         plan = OpenPartition(
             env=env,
             loop=loop,

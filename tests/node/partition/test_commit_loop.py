@@ -151,7 +151,7 @@ async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock)
         )
         journal.reserve()
         loop = CommitLoop(node.environment(), DiskCounters())
-        loop.use(journal, lambda: True, may_block=False)
+        loop.use(journal, lambda: True)
         nursery.start_soon(loop.run)
         loop.writers.soon(lambda: loop.accepts(log, lock, 100))
         await node.wait(1)
@@ -175,7 +175,7 @@ async def test_a_failed_commit_releases_its_logs(clock):
         )
         journal.reserve()
         loop = CommitLoop(node.environment(), DiskCounters())
-        loop.use(journal, lambda: True, may_block=False)
+        loop.use(journal, lambda: True)
 
         async def run():
             with pytest.RaisesGroup(LogFailed):

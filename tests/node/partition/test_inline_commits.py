@@ -1,4 +1,4 @@
-"""A commit blocks the event loop only on a standalone node, and only if it should be brief."""
+"""A commit blocks the event loop only if it should be brief."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def test_partitions_that_are_ready_together_do_not_sync_one_after_another(
         assert len(inline) == 1
 
 
-async def test_a_cluster_node_never_waits_inline_and_leads_through_a_brief_stall(clock, inline):
+async def test_a_cluster_node_leads_through_a_brief_stall(clock):
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         for n in range(20):
@@ -91,5 +91,4 @@ async def test_a_cluster_node_never_waits_inline_and_leads_through_a_brief_stall
             request = await client.publish_later(event("stalled"))
             await trio.sleep(2)
         await client.reply(request)
-        assert not inline
         assert nodes.any.view.topics["t"].leaders == info.leaders

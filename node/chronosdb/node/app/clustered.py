@@ -99,7 +99,7 @@ class ClusterMode:
         self.metadata = metadata = Metadata(env, directory, me, cluster, self._guard)
         self._finalizer = Finalizer(env, config, metadata, cluster)
         keeper, on_loss = JournalKeeper(env.disk, data_dir, watermarks), partial(_note_loss, fences)
-        start_journal(keeper, opener, self._finalizer, on_loss, standalone=False)
+        start_journal(keeper, opener, self._finalizer, on_loss)
         self.controller = Controller(env, me, metadata, calls, options)
         self.heartbeats = HeartbeatSender(
             env, me, metadata=metadata, calls=calls, controller=self.controller, options=options

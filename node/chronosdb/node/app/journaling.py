@@ -9,12 +9,7 @@ from chronosdb.raft import FeatureLevel
 
 
 def start_journal(
-    keeper: JournalKeeper,
-    opener: PartitionOpener,
-    finalizer: Finalizer,
-    on_loss: OnLoss,
-    *,
-    standalone: bool,
+    keeper: JournalKeeper, opener: PartitionOpener, finalizer: Finalizer, on_loss: OnLoss
 ) -> None:
     """Replay the last run's journal, and give the commit loop a new one. Does blocking I/O."""
     keeper.replay(on_loss)
@@ -22,5 +17,4 @@ def start_journal(
         keeper.create(opener.defaults.log),
         # A version that knows no journal must already refuse the data directory.
         lambda: finalizer.pinned_level >= FeatureLevel.V2,
-        may_block=standalone,
     )

@@ -55,7 +55,7 @@ class StandaloneMode:
         data_dir = DataDir(config.data_dir)
         keeper = JournalKeeper(env.disk, data_dir, Watermarks(env.disk, data_dir.watermarks))
         on_loss = partial(refuse_loss, data_dir)
-        start_journal(keeper, opener, self._finalizer, on_loss, standalone=True)
+        start_journal(keeper, opener, self._finalizer, on_loss)
 
     def administration(self) -> Administration:
         overview = Overview(

@@ -17,6 +17,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 import trio
 
 from chronosdb.node.runtime.loop_reads import ReadStalled
+from chronosdb.node.runtime.same_cpu import SameCpu
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -67,7 +68,8 @@ class WorkerThreads:
     async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` as `run_urgent` does, but block for the first few milliseconds.
 
-        The thread then has the interpreter to itself, and its end costs no pass of the event loop.
+        The thread then has the interpreter and the loop's CPU to itself, and its end costs no pass
+        of the event loop.
         """
         return await self._run(function, args, _INLINE_MS)
 
@@ -114,13 +116,15 @@ class WorkerThreads:
 class _Call:
     """A function call and its outcome."""
 
-    __slots__ = ("_args", "_error", "_function", "_result")
+    __slots__ = ("_args", "_error", "_function", "_result", "same_cpu")
 
     def __init__(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self._function = function
         self._args = args
         self._result: Any = None
         self._error: BaseException | None = None
+        #: Set if the caller blocks for the call.
+        self.same_cpu: SameCpu | None = None
 
     def run(self) -> None:
         """Call the function and store its result or exception."""
@@ -146,17 +150,27 @@ class _Worker:
         self._ended = select.poll()
         self._ended.register(self.ended_fd, select.POLLIN)
         # The thread must not reference this object, or neither would ever end.
-        threading.Thread(
+        thread = threading.Thread(
             target=_serve, args=(self._calls, self.ended_fd), name="chronosdb worker", daemon=True
-        ).start()
+        )
+        thread.start()
+        assert thread.native_id is not None
+        self._thread_id = thread.native_id
 
     def __del__(self) -> None:
         self._calls.put(None)
 
     def start(self, call: _Call, block_ms: int) -> bool:
         """Start a call in this idle worker, and return whether it has ended within `block_ms`."""
+        if not block_ms:
+            self._calls.put(call)
+            return False
+        call.same_cpu = same_cpu = SameCpu(self._thread_id)
         self._calls.put(call)
-        return block_ms > 0 and self.has_ended(block_ms)
+        try:
+            return self.has_ended(block_ms)
+        finally:
+            same_cpu.caller_resumed()
 
     def has_ended(self, block_ms: int) -> bool:
         """Return whether the call ends within `block_ms`. After True, the worker is idle."""
@@ -174,7 +188,12 @@ class _Worker:
 
 def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int) -> None:
     while (call := calls.get()) is not None:
-        call.run()
+        if (same_cpu := call.same_cpu) is None:
+            call.run()
+        else:
+            same_cpu.worker_began()
+            call.run()
+            same_cpu.worker_ends()
         del call  # An idle thread must not keep the call alive.
         os.eventfd_write(ended_fd, 1)
     os.close(ended_fd)

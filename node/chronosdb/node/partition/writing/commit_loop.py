@@ -49,7 +49,6 @@ class CommitLoop:
         self._disk = DiskMonitor("the journal", counters)
         self._journal: Journal | None = None
         self._is_allowed: Callable[[], bool] = lambda: False
-        self._may_block = False
         #: Whether the journal takes entries in this turn.
         self._is_open = False
         #: Whether a write was turned away, which makes it worth preparing the journal.
@@ -71,13 +70,9 @@ class CommitLoop:
         #: Blocking work on the journal, for the end of the next turn.
         self._errand: Callable[[], Awaitable[None]] | None = None
 
-    def use(self, journal: Journal, is_allowed: Callable[[], bool], *, may_block: bool) -> None:
-        """Commit through `journal` whenever `is_allowed` returns True.
-
-        With `may_block`, the event loop waits briefly for each fsync while the disk is fast. That
-        suits a node that has no followers to serve meanwhile.
-        """
-        self._journal, self._is_allowed, self._may_block = journal, is_allowed, may_block
+    def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
+        """Commit through `journal` whenever `is_allowed` returns True."""
+        self._journal, self._is_allowed = journal, is_allowed
 
     def accepts(self, log: Log, lock: trio.Lock, nbytes: int) -> bool:
         """Tell whether the journal takes `nbytes` for a log now. Only `writers` may stage."""
@@ -147,8 +142,7 @@ class CommitLoop:
                 # Followers get the records before this node's own fsync begins.
                 self.senders.run_after(self.writers.run_turn)
                 if self._staged:
-                    inline = self._may_block and self._disk.is_fast()
-                    run = self._threads.run_inline if inline else self._threads.run
+                    run = self._threads.run_inline if self._disk.is_fast() else self._threads.run
                     await run(self._write, trio.lowlevel.current_clock().current_time)
                     self.senders.run_after(self._finish)
                 if self._errand is not None:
