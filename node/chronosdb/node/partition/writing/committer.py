@@ -49,8 +49,9 @@ from chronosdb.wal import (
     OutOfFiles,
     OutOfRange,
     Record,
+    TooLarge,
 )
-from chronosdb.wire.errors import ChronosError, Overloaded, Timeout
+from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded, Timeout
 
 #: Timers (16 bytes each) may fill a sixteenth of a write group, so bursts cannot starve publishes.
 _FIRE_SHARE: Final = 16 * 16
@@ -544,6 +545,11 @@ class Committer:
             await self._save_space(group, error)
             self._end_group()
             return
+        except TooLarge as error:
+            self._in_hand = []
+            self._split(group, error)
+            self._end_group()
+            return
         self._in_hand = []
         self._disk.count()
         self._sync_due_ms = None if sync else (self._sync_due_ms or self._next_sync_ms())
@@ -692,6 +698,20 @@ class Committer:
         if sync is not None:
             sync()
         return written
+
+    def _split(self, group: _Group, error: TooLarge) -> None:
+        """Halve a group that the log cannot take, and refuse a request that is too large alone."""
+        self._state.timers.put_back(group.expired)
+        proposals, half = group.proposals, len(group.proposals) // 2
+        if half:
+            self._again = proposals[:half]
+            self._queue.put_back(proposals[half:])
+            self._is_urgent = True
+        elif proposals:
+            message = f"the request is too large to store ({error}); ask for less at once"
+            proposals[0].refused(InvalidArgument(message))
+        elif self._refusal is None:
+            raise error
 
     async def _save_space(self, group: _Group, error: DiskFull) -> None:
         """Handle a full disk: refuse publishes, and write acks and firings into reserved space."""
