@@ -13,9 +13,9 @@ from trio.testing import MockClock
 from chronosdb.node.frontends.native.outbox import Outbox
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.streams import Stream
-from chronosdb.wire import encode_batch
+from chronosdb.wire import encode_batch, session
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import Overloaded
+from chronosdb.wire.errors import InvalidArgument, Overloaded
 from tests.support.in_process import START_MS, broker, topic_broker
 from tests.support.raw_client import RawClient, event
 
@@ -180,3 +180,12 @@ async def test_a_node_pause_does_not_time_out_active_clients(clock: MockClock) -
             assert client.stream.send_now(client.session.send(m.Ping(request)))
             await node.advance(70_000)
             await client.reply(request)
+
+
+async def test_a_response_beyond_the_frame_limit_fails_only_its_request(clock, monkeypatch):
+    async with topic_broker(clock) as (_, client):
+        await client.publish(event("large", payload=bytes(5000)), event("small"))
+        monkeypatch.setattr(session, "MAX_FRAME_BYTES", 4000)
+        with pytest.raises(InvalidArgument, match="response is too large"):
+            await client.get("large")
+        assert (await client.get("small")).offset == 1

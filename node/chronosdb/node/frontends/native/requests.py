@@ -236,18 +236,24 @@ class Requests:
     def _respond(self, number: int, response: type[Any], result: Any) -> None:
         """Send an operation's result: an error, a response, or the response's only field if any."""
         self.unanswered -= 1
-        if type(result) is response:
-            self._send(replace(result, request=number))
-        elif isinstance(result, ChronosError):
-            self._send(
-                m.Failed(number, result.code, result.message, result.retryable, result.details)
-            )
-        else:
-            self._send(response(number) if result is None else response(number, result))
+        try:
+            if type(result) is response:
+                self._send(replace(result, request=number))
+            elif isinstance(result, ChronosError):
+                self._send(_failed(number, result))
+            else:
+                self._send(response(number) if result is None else response(number, result))
+        except ProtocolError as error:
+            advice = f"the response is too large; ask for less at once ({error.message})"
+            self._send(_failed(number, InvalidArgument(advice)))
 
     def _follow(self, topic: str) -> None:
         if len(self._followed) < _FOLLOWED_MAX:
             self._followed.add(topic)
+
+
+def _failed(number: int, error: ChronosError) -> m.Failed:
+    return m.Failed(number, error.code, error.message, error.retryable, error.details)
 
 
 def _arguments(message: m.Message) -> dict[str, Any]:
