@@ -47,7 +47,7 @@ format: $(READY) ## fix formatting and imports
 	$(BIN)/ruff check --fix --exit-zero .
 	$(BIN)/ruff format .
 
-bench: $(READY) ## measure ChronosDB and record the results in docs/measured/ (about 35 minutes)
+bench: $(READY) ## measure ChronosDB and record the results in docs/measured/ (about 50 minutes)
 	$(BIN)/pip install --quiet --disable-pip-version-check matplotlib 'psycopg[binary]'
 	$(BIN)/python -m bench headline --record
 
