@@ -93,9 +93,11 @@ class ClusterScenario:
             self.say(f"topic {TOPIC}: {PARTITIONS} partitions, each on {_REPLICAS} nodes")
             async with trio.open_nursery() as nursery:
                 await nursery.start(self._consume, db)
-                await nursery.start(self._publish, db)
-                await self._kill_and_restart(db, nodes)
-                self._stopping = True
+                # The last publish must end first, or its events would count as not consumed.
+                async with trio.open_nursery() as publishing:
+                    await publishing.start(self._publish, db)
+                    await self._kill_and_restart(db, nodes)
+                    self._stopping = True
                 await self._settled()
                 nursery.cancel_scope.cancel()
             await self._check(db)
