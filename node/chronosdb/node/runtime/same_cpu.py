@@ -14,10 +14,9 @@ import ctypes
 import os
 import threading
 from collections.abc import Iterable
+from functools import cache
 from typing import Final, final
 
-#: Python has no wrapper for this call. It never blocks, so it keeps the GIL.
-_current_cpu: Final = ctypes.PyDLL(None).sched_getcpu
 _THIS_THREAD: Final = 0
 
 
@@ -37,7 +36,7 @@ class SameCpu:
         except OSError:
             self._cpus, self._caller_id = set(), None
         else:
-            _confine(worker_id, (_current_cpu(),))
+            _confine(worker_id, (_libc().sched_getcpu(),))
 
     def worker_began(self) -> None:
         """Free the worker, so that it can go on wherever there is room after its I/O."""
@@ -47,13 +46,19 @@ class SameCpu:
         """Have the caller wake on the worker's CPU, unless it has stopped waiting."""
         with self._lock:
             if self._caller_id is not None:
-                _confine(self._caller_id, (_current_cpu(),))
+                _confine(self._caller_id, (_libc().sched_getcpu(),))
 
     def caller_resumed(self) -> None:
         """Free the caller for good, whether or not the call has ended."""
         with self._lock:
             self._caller_id = None
         _confine(_THIS_THREAD, self._cpus)
+
+
+@cache
+def _libc() -> ctypes.PyDLL:
+    """Load libc on first use, because `chronosdb.testing` imports this module on any system."""
+    return ctypes.PyDLL(None)  # `sched_getcpu` never blocks, so it keeps the GIL.
 
 
 def _confine(thread_id: int, cpus: Iterable[int]) -> None:
