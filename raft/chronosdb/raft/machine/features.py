@@ -24,6 +24,8 @@ class FeatureLevel(IntEnum):
     V1 = 1
     #: Version 0.3.0.
     V2 = 2
+    #: Version 0.4.0.
+    V3 = 3
 
 
 #: The highest level that this version supports.
