@@ -7,7 +7,8 @@ from typing import Final
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.views.state import GroupState, PartitionState
+from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.wal import Record
 from tests.support.timers import timers_between
 

@@ -8,6 +8,7 @@ import trio
 
 from chronosdb.node.api.access import ANONYMOUS, Credentials
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.view import Cut
 from chronosdb.node.partition.views.due_counts import DAY_MS, MINUTE_MS, CountReader, DueCounts
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
@@ -87,10 +88,11 @@ def test_a_recount_has_bounded_memory_and_can_be_interrupted(monkeypatch):
     timers = Timers(store, START_MS, TimerMemory())
     timers.publish(START_MS + np.arange(count), 0)
     timers.place()
-    store.write(timers.begin_checkpoint(1))
+    timers.counts = DueCounts(MemoryKV())  # As in a release without counters.
+    store.write(timers.begin_checkpoint(Cut(0)).puts)
     for _ in range(2):
         timers = Timers(store, START_MS, TimerMemory())
-        timers.load()
+        timers.load(1)
         assert not timers.counts.load(1)
         timers.recount()
     reader, today_ms = timers.counts.reader(), START_MS - START_MS % DAY_MS

@@ -135,5 +135,5 @@ def saved_ids(node, *ids: str) -> list[str]:
     store = node.views.store.namespaced(FIRST.log_id)
     pending = PendingSet.from_bytes(store.get(b"timer:pending"))
     index = DedupIndex(store, lambda: pending)
-    index.load()
+    index.load(0)
     return [name for name in ids if index.last(name.encode()) is not None]

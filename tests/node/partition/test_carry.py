@@ -14,6 +14,7 @@ from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import EventReader
+from chronosdb.node.partition.stored.view import Cut
 from chronosdb.node.partition.trimming.prefix import CarryBudget, Prefix
 from chronosdb.sched import PendingSet
 from chronosdb.wal import Draft, Log, LogOptions, MemoryKV, OutOfRange
@@ -124,7 +125,7 @@ def test_a_record_is_found_before_and_after_a_checkpoint():
     lsns = [carry_all(log, index) for _ in range(2)]
     assert index.find(3) == lsns[1]
     store = index._store
-    store.write(index.begin_checkpoint())
+    store.write(index.begin_checkpoint(Cut(0)).puts)
     assert index.find(3) == lsns[1]
     index.end_checkpoint()
     assert index.find(3) in lsns
@@ -139,11 +140,11 @@ def test_an_abandoned_pass_does_not_hide_events_of_an_earlier_pass():
     index = CarryIndex(MemoryKV(), log)
     first = carry_all(log, index)
     for ended in ([1], [4, 7]):
-        index._store.write(index.begin_checkpoint())
+        index._store.write(index.begin_checkpoint(Cut(0)).puts)
         index.end_checkpoint()
         log.append([records.fire(Due(offsets(*ended), offsets(*ended)), 20, 1)])
         carry_all(log, index)
-    index._store.write(index.begin_checkpoint())
+    index._store.write(index.begin_checkpoint(Cut(0)).puts)
     index.end_checkpoint()
     assert [index.find(offset) for offset in (1, 4, 7)] == [first] * 3
     assert None not in [index.find(offset) for offset in range(8)]
@@ -163,7 +164,7 @@ def test_an_event_is_read_while_the_record_that_held_it_is_deleted():
     for _ in range(2):
         log.append([large])
         carry_all(log, index)
-    index._store.write(index.begin_checkpoint())
+    index._store.write(index.begin_checkpoint(Cut(0)).puts)
     index.end_checkpoint()
     log.drop_before(log.segments()[1].start.lsn)
     assert len(log.segments()) == 2

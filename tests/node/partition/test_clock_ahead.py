@@ -2,8 +2,10 @@
 
 import pytest
 
+from chronosdb.node.partition.stored.view import Cut
 from chronosdb.node.partition.views.dedup_expiry import Place
 from chronosdb.node.partition.views.log_age import LogAge
+from chronosdb.wal import MemoryKV
 from tests.node.partition.support import (
     DAY_MS,
     HOUR_MS,
@@ -89,9 +91,10 @@ async def test_a_long_retry_delay_survives_a_restart(clock):
 
 
 def test_thinned_marks_are_never_early_and_little_late():
-    age, seconds = LogAge(), 20_000
+    age, seconds = LogAge(MemoryKV()), 20_000
     for second in range(seconds + 1):
         age.observe(0, second * 1000, YEARS_MS, Place(second, second))
-    assert len(age.to_bytes()) < 25_000
+    [(_, saved)] = age.begin_checkpoint(Cut(0)).puts
+    assert len(saved) < 25_000
     for age_s in range(1, 19_000, 7):
         assert age_s < seconds - age.older_than(age_s * 1000).lsn <= 1.04 * age_s + 1

@@ -7,6 +7,7 @@ import random
 import numpy as np
 import pytest
 
+from chronosdb.node.partition.stored.view import Cut
 from chronosdb.node.partition.views import dedup, id_catalog, id_table
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.dedup_memory import DedupMemory
@@ -25,7 +26,7 @@ def tiny(monkeypatch):
 
 
 def save(index: DedupIndex, store: MemoryKV, start: int = 0) -> None:
-    store.write(index.begin_checkpoint(start), index.garbage())
+    store.write(*index.begin_checkpoint(Cut(0, expired_offset=start))[:2])
     index.load_filters()
     index.end_checkpoint()
 
@@ -67,7 +68,7 @@ class Model:
         self.index = DedupIndex(
             self.store, lambda: self.pending, lambda sizes: self.random.randint(0, 3 * len(sizes))
         )
-        self.index.load()
+        self.index.load(0)
 
     def check(self) -> None:
         self.index.floor = self.start
@@ -85,10 +86,10 @@ def test_lookups_are_right_at_every_step_of_a_checkpoint_and_after_a_crash_there
         model.start = max(0, model.stop - window)
         model.index.add(new)
         if model.random.random() < 0.2:  # A crash before the write; the log restores `new`.
-            list(model.index.begin_checkpoint(model.start))
+            list(model.index.begin_checkpoint(Cut(0, expired_offset=model.start)).puts)
             model.restart()
             model.index.add(new)
-        model.store.write(model.index.begin_checkpoint(model.start), model.index.garbage())
+        model.store.write(*model.index.begin_checkpoint(Cut(0, expired_offset=model.start))[:2])
         model.index.load_filters()
         model.check()
         if model.random.random() < 0.2:

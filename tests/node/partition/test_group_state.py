@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import GroupSnapshot, RetryRow
-from chronosdb.node.partition.views.state import GroupState
+from chronosdb.node.partition.views.groups import GroupState
 from tests.node.partition.support import BarePartition
 
 

@@ -257,7 +257,7 @@ class PartitionStateAgainstDictionaries(RuleBasedStateMachine):
         elif views == "saved just now" and self.checkpoint is not None:
             self.checkpoint.write()
         elif views == "not cleaned up" and self.checkpoint is not None:
-            self.store.write(self.checkpoint.puts, self.checkpoint.deletes)
+            self.checkpoint.write_atomic_part()
         self.checkpoint = None
         self.state = self.opened()
 

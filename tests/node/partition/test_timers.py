@@ -6,6 +6,7 @@ from unittest.mock import Mock
 
 import numpy as np
 
+from chronosdb.node.partition.stored.view import Cut
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
 from chronosdb.wal import MemoryKV
@@ -28,7 +29,7 @@ def test_a_running_checkpoint_shows_every_timer_once():
         timers.publish(NOW_MS + np.arange(5, dtype=np.int64), first)
         timers.place()
         first += 5
-        for row in timers.begin_checkpoint(lsn):
+        for row in timers.begin_checkpoint(Cut(lsn)).puts:
             store.write([row])
             assert sorted(listed(timers)) == list(range(first))
         timers.end_checkpoint()
@@ -41,7 +42,7 @@ def test_a_second_checkpoint_at_the_same_lsn_hides_no_timers():
     timers.publish(NOW_MS + np.arange(5, dtype=np.int64), 0)
     timers.place()
     for _ in range(2):
-        store.write(timers.begin_checkpoint(100))
+        store.write(timers.begin_checkpoint(Cut(100)).puts)
         assert listed(timers) == list(range(5))
         timers.end_checkpoint()
 
@@ -52,7 +53,7 @@ def partly_loaded() -> tuple[MemoryKV, Timers]:
     timers = Timers(store, NOW_MS, TimerMemory(64 * 16))
     timers.publish(NOW_MS + 1000 * np.arange(1, 1001, dtype=np.int64), 0)
     timers.place()
-    store.write(timers.begin_checkpoint(100))
+    store.write(timers.begin_checkpoint(Cut(100)).puts)
     timers.end_checkpoint()
     return store, timers
 
@@ -88,7 +89,7 @@ def test_the_wheel_holds_no_more_than_its_share_after_the_clock_was_ahead():
 def test_a_restart_loads_only_the_next_timers():
     store, _ = partly_loaded()
     timers = Timers(store, NOW_MS, TimerMemory(64 * 16))
-    timers.load()
+    timers.load(0)
     timers.fill()
     assert 0 < len(timers.wheel) <= 64
     assert fired(timers) == list(range(1000))
@@ -97,11 +98,11 @@ def test_a_restart_loads_only_the_next_timers():
 def test_overdue_cancelled_timers_are_skipped_during_recovery(monkeypatch):
     store, timers = partly_loaded()
     timers.cancel(np.arange(990, dtype=np.int64))
-    store.write(timers.begin_checkpoint(200))
+    store.write(timers.begin_checkpoint(Cut(200)).puts)
     timers.end_checkpoint()
     later_ms = NOW_MS + 995 * 1000
     timers = Timers(store, later_ms, TimerMemory(64 * 16))
-    timers.load()
+    timers.load(0)
     timers.fill()
     reads = Mock(wraps=store.scan)
     monkeypatch.setattr(store, "scan", reads)
@@ -120,7 +121,8 @@ def test_a_checkpoint_of_an_empty_wheel_keeps_unloaded_timers():
     loaded = len(timers.wheel)
     timers.fire(timers.expire(NOW_MS + 1000 * loaded, loaded))
     assert not timers.wheel
-    store.write(timers.begin_checkpoint(200))
-    store.delete_range(*timers.stale_rows())
+    puts, deletes, [stale] = timers.begin_checkpoint(Cut(200))
+    store.write(puts, deletes)
+    store.delete_range(*stale)
     timers.end_checkpoint()
     assert fired(timers) == list(range(loaded, 1000))

@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.view import Cut
 from chronosdb.node.partition.views.due_counts import DAY_MS, MINUTE_MS
 from chronosdb.node.partition.views.slices import Portion
 from chronosdb.node.partition.views.timer_memory import TimerMemory
@@ -128,10 +129,8 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     @rule()
     def begin_checkpoint(self) -> None:
         self.unsaved_log, self.log = self.log, []
-        self.saving = self.timers.begin_checkpoint(self.lsn)
-        self.stale = self.timers.stale_rows()
-        counts, spent = self.timers.counts.begin_checkpoint(self.lsn, self.timers.pending)
-        self.rows, self.spent, self.saving_lsn = [*self.saving, *counts], list(spent), self.lsn
+        self.saving, spent, [self.stale] = self.timers.begin_checkpoint(Cut(self.lsn))
+        self.rows, self.spent, self.saving_lsn = list(self.saving), list(spent), self.lsn
 
     def write_checkpoint(self) -> None:
         self.store.write(self.rows, self.spent)
@@ -142,7 +141,6 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
     def end_checkpoint(self) -> None:
         self.write_checkpoint()
         self.counters_match()
-        self.timers.counts.end_checkpoint()
         self.timers.end_checkpoint()
         self.store.delete_range(*self.stale)
         self.unsaved_log = []
@@ -192,7 +190,7 @@ class TimersAgainstADictionary(RuleBasedStateMachine):
             again = self.log
         self.saving = self.loading = None
         self.timers = Timers(self.store, self.now_ms, self.memory)
-        self.timers.load()
+        self.timers.load(self.saved_lsn)
         if not self.timers.counts.load(self.saved_lsn + stale_counters):
             self.timers.recount()
         for kind, due in again:

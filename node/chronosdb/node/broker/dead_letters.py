@@ -251,7 +251,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     events = ((page.batch, i) for page in pages for i in range(page.batch.count))
     found = list(zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False))
     for (letter, _, offset, _), run in zip(found, runs, strict=False):
-        if offset in source.state.erasures.offsets and wants(letter):
+        if not source.state.may_show(offset) and wants(letter):
             source.dispatcher.purge(letter.group, [run], SettleReason.PURGED, lambda _error: None)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None

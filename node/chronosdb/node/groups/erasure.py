@@ -195,9 +195,7 @@ def _partitions(*topics: TopicInfo | None) -> set[_Address]:
 async def _verified(leader: Partition, candidates: list[int], key: bytes) -> list[int]:
     """Return those of the key index's offsets that are stored, have the key and are not erased."""
     state, end = leader.state, leader.committer.end_offset
-    stored = [
-        o for o in candidates if o < end and o not in state.erasures.offsets and state.is_stored(o)
-    ]
+    stored = [o for o in candidates if o < end and state.may_show(o) and state.is_stored(o)]
     found: list[int] = []
 
     def compare(first: int, page: Page) -> None:

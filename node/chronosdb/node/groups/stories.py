@@ -149,7 +149,7 @@ class Stories:
                 break
             outcome = reader.outcome(group, positions[n], page.batch.expires(i), own)
             states = (request.state,) if request.state else ("running", "retrying")
-            if outcome.state in states and due.offsets.item(n) not in leader.state.erasures.offsets:
+            if outcome.state in states and leader.state.may_show(due.offsets.item(n)):
                 rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))
                 told.append((outcome, failure_lsns(own)[-1:]))
                 columns.extend((positions[n], due.offsets.item(n), page.published_at(i)))

@@ -18,7 +18,7 @@ from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.producers import Producers
-from chronosdb.wal import Log, Record
+from chronosdb.wal import Log, MemoryKV, Record
 from chronosdb.wire import Event, EventBatch
 from chronosdb.wire.batch import TARGETED
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
@@ -114,8 +114,8 @@ class Republisher:
 
     def _read_transactions(self) -> None:
         """Find the ids that may have been replaced, and reject effects that were not relayed."""
-        outbox = Outbox()
-        producers = Producers(outbox)
+        outbox = Outbox(MemoryKV())
+        producers = Producers(MemoryKV(), self._log, outbox)
         for record in self._log.scan(self._start.lsn):
             if _may_replace(record):
                 self._newest.update((b.message_id(i), at) for at, b, i, _ in _events_in(record))

@@ -24,7 +24,8 @@ from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.stored.delivery import deliveries, positions_of
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.stored.targeted import GroupFilter
-from chronosdb.node.partition.views.state import GroupState, PartitionState
+from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters

@@ -9,7 +9,7 @@ from typing import Final, NamedTuple
 
 from chronosdb.node.partition.members import Member
 from chronosdb.node.partition.stored.records import FailureNote, pack_runs
-from chronosdb.node.partition.views.state import GroupState
+from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.sched import Failure, RunSet

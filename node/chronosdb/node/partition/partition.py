@@ -376,7 +376,7 @@ class Partition:
     def find(self, message_id: bytes) -> Found | None:
         """Look up the event with this id, inside the dedup window. An erased one is not found."""
         known = self.state.dedup.find([message_id])
-        if known is None or known[0] is None or known[0] in self.state.erasures.offsets:
+        if known is None or known[0] is None or not self.state.may_show(known[0]):
             return None
         offset = known[0]
         return Found(

@@ -46,7 +46,7 @@ class EraseProposal:
         self.nbytes = _OVERHEAD + 16 * len(offsets) + 9 * len(failures)
 
     def decide(self, staging: Staging) -> Draft | None:
-        new = [offset for offset in self._offsets if offset not in staging.state.erasures.offsets]
+        new = [offset for offset in self._offsets if staging.state.may_show(offset)]
         pending = [offset for offset in new if staging.event_state(offset) is EventState.PENDING]
         self._counts = Counts(len(new), len(pending))
         if not (new or self._copies):

@@ -122,7 +122,7 @@ class Fetcher:
 
     async def one(self, offset: int) -> Slice:
         """Read one event."""
-        if offset not in self._state.erasures.offsets and (cached := self.cached.event(offset)):
+        if self._state.may_show(offset) and (cached := self.cached.event(offset)):
             return cached
         [page] = await self.pages(np.array([offset], np.int64))
         return Slice(page, 0, 1)

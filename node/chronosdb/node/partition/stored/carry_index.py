@@ -20,6 +20,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored.carry import EVENTS_MAX, Carry
 from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue, Log
 
@@ -58,7 +59,7 @@ class DeletedCarry(NamedTuple):
         return cls(carry.start, carry.lasts)
 
 
-class CarryIndex:
+class CarryIndex(View):
     """An index that finds a partition's carried events by offset.
 
     A carried event was copied to the end of the log so that its old segment could be deleted.
@@ -118,14 +119,14 @@ class CarryIndex:
                     limit = min(limit, last + EVENTS_MAX)
         return np.array([at for at in found.following(start, count) if at < stop], np.int64)
 
-    def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return the unsaved index entries as key-value pairs, for a checkpoint to store.
+    def load(self, _lsn: int, /) -> None:
+        """Load nothing: saved entries are read when they are needed."""
 
-        The entries stay in memory until `end_checkpoint` is called.
-        """
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
+        """Capture the unsaved entries, which stay in memory until `end_checkpoint`."""
         assert not self._writing
         self._writing, self._fresh = self._fresh, ()
-        return (
+        return Changes(
             (_KEY.pack(last, spans.lsn), _VALUE.pack(start))
             for spans in self._writing
             for start, last in zip(spans.starts, spans.lasts, strict=True)

@@ -9,8 +9,9 @@ from typing import Final, NamedTuple
 import msgspec
 
 from chronosdb.node.partition.stored.keep import ENDED, Rows, read_keep
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.sched import PendingSet
-from chronosdb.wal import Log, Record
+from chronosdb.wal import KeyValue, Log, Record
 
 
 class _Part(NamedTuple):
@@ -38,21 +39,27 @@ _Saved = tuple[Compaction, bytes, Compaction, bytes]
 _decode: Final = msgspec.msgpack.Decoder(_Saved).decode
 
 
-class KeptIndex:
+class KeptIndex(View):
     """The positions below `end` that exist. It is false unless the partition was compacted."""
 
-    def __init__(self, log: Log, saved: bytes | None = None) -> None:
-        """Continue from `saved`. Raises CorruptStateError or MsgspecError."""
+    def __init__(self, store: KeyValue, log: Log) -> None:
+        self._store = store
         self._log = log
+        self.clear()
+
+    def clear(self) -> None:
         #: The last complete compaction, and the one whose records are arriving.
         self.last, self._next = Compaction(), Compaction()
         self.positions, self._next_positions = PendingSet(), PendingSet()
-        if saved is not None:
+        self.end = _end_of(self.last)
+        self._is_changed = False
+
+    def load(self, _lsn: int, /) -> None:
+        if (saved := self._store.get(b"")) is not None:
             self.last, positions, self._next, next_positions = _decode(saved)
             self.positions = PendingSet.from_bytes(positions)
             self._next_positions = PendingSet.from_bytes(next_positions)
-        self.end = _end_of(self.last)
-        self._is_changed = False
+            self.end = _end_of(self.last)
 
     def __bool__(self) -> bool:
         return bool(self.last.parts)
@@ -108,13 +115,12 @@ class KeptIndex:
         edges = zip([position, *(at + 1 for at in kept)], [*kept, stop], strict=True)
         return [(start, end) for start, end in edges if start < end], stop
 
-    def begin_checkpoint(self, key: bytes) -> list[tuple[bytes, bytes]]:
-        """Return the row to write, if it has changed."""
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         if not self._is_changed:
-            return []
+            return Changes()
         self._is_changed = False
         saved = self.last, self.positions.to_bytes(), self._next, self._next_positions.to_bytes()
-        return [(key, msgspec.msgpack.encode(saved))]
+        return Changes([(b"", msgspec.msgpack.encode(saved))])
 
 
 def _end_of(compaction: Compaction) -> int:

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 import msgspec
 import numpy as np
 
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.endings import Endings
 from chronosdb.node.partition.views.id_catalog import Catalog, Retained
 from chronosdb.node.partition.views.id_table import (
@@ -51,7 +52,7 @@ class _Saved(NamedTuple):
     filters: dict[Table, Words]
 
 
-class DedupIndex:
+class DedupIndex(View):
     """The message ids of one partition."""
 
     def __init__(
@@ -72,6 +73,10 @@ class DedupIndex:
         self._legacy = store.namespaced(_LEGACY)
         self._pending = pending
         self._reserve = reserve
+        self.clear()
+
+    def clear(self) -> None:
+        self.endings.clear()
         #: Applied since the last checkpoint began.
         self._fresh: dict[bytes, int] = {}
         #: Being written by the running checkpoint; dropped once they are in the store.
@@ -85,7 +90,7 @@ class DedupIndex:
         #: The keys of the endings that the running checkpoint deletes.
         self._passed_spans: list[bytes] = []
 
-    def load(self) -> None:
+    def load(self, _lsn: int, /) -> None:
         """Load the last checkpoint, whose pending events must be loaded already."""
         self.endings.load()
         if (raw := self._tables.get(b"")) is not None:
@@ -128,23 +133,22 @@ class DedupIndex:
         newest = self._newest(list(offsets))
         self.add({i: offset for i, offset in offsets.items() if offset > newest.get(i, -1)})
 
-    def begin_checkpoint(self, start: int, window_lsn: int = 0) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to checkpoint.
+    def begin_checkpoint(self, cut: Cut) -> Changes:
+        """Capture the new ids, and drop the expired ones.
 
-        They omit the ids of events below offset `start` that ended below `window_lsn`.
-
-        Iterating does blocking I/O. Delete the keys of `garbage` in the same write, then call
-        `load_filters` and `end_checkpoint`.
+        Iterating does blocking I/O. Call `load_filters` after the write, before `end_checkpoint`.
         """
         assert not self._writing
         self._writing, self._fresh = self._fresh, {}
         catalog = _decode_catalog(msgspec.msgpack.encode(self._saved.catalog))
         catalog.highest_id = max(catalog.highest_id, self._highest_unsaved)
-        spans, self._passed_spans = self.endings.begin_checkpoint(window_lsn)
-        self._next = _Saved(catalog, self._retained(max(start, catalog.retained_from)), {})
-        return chain(self._rows(), ((_ENDINGS + key, value) for key, value in spans))
+        spans, self._passed_spans = self.endings.begin_checkpoint(cut.window_lsn)
+        start = max(cut.expired_offset, catalog.retained_from)
+        self._next = _Saved(catalog, self._retained(start), {})
+        puts = chain(self._rows(), ((_ENDINGS + key, value) for key, value in spans))
+        return Changes(puts, self._garbage())
 
-    def garbage(self) -> Iterator[bytes]:
+    def _garbage(self) -> Iterator[bytes]:
         """Yield the keys that earlier checkpoints have replaced. Does blocking I/O."""
         catalog = self._saved.catalog
         yield from map(_TABLES.__add__, catalog.garbage())

@@ -11,6 +11,7 @@ import numpy as np
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue, Record
 
@@ -33,7 +34,7 @@ _decode_head: Final = msgspec.msgpack.Decoder(tuple[int, bytes]).decode
 _decode_job: Final = msgspec.msgpack.Decoder(Job).decode
 
 
-class Erasures:
+class Erasures(View):
     """The erasures of one replica."""
 
     def __init__(self, store: KeyValue) -> None:
@@ -74,21 +75,19 @@ class Erasures:
         self.offsets.add_many(offsets)
         self._is_changed = True
 
-    def load(self) -> None:
-        """Load the last checkpoint. Raises CorruptStateError or MsgspecError."""
+    def load(self, _lsn: int, /) -> None:
         if (raw := self._store.get(_HEAD)) is not None:
             self.end_lsn, offsets = _decode_head(raw)
             self.offsets = PendingSet.from_bytes(offsets)
             self.removed_lsn = min(self.end_lsn, int.from_bytes(self._store.get(_REMOVED) or b""))
             self._waiting.extend(job[:2] for job in self.saved_jobs())
 
-    def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to write."""
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         rows: list[tuple[bytes, object]] = [(_job_key(job.end_lsn), job) for job in self._fresh]
         if self._is_changed:
             rows.append((_HEAD, (self.end_lsn, self.offsets.to_bytes())))
         self._fresh, self._is_changed = [], False
-        return ((key, msgspec.msgpack.encode(value)) for key, value in rows)
+        return Changes((key, msgspec.msgpack.encode(value)) for key, value in rows)
 
     def saved_jobs(self) -> Iterator[Job]:
         """Yield the unfinished erasures that a checkpoint has saved. Does blocking I/O."""

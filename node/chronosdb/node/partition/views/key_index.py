@@ -26,6 +26,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views import checkpoint_chain
 from chronosdb.sched import CorruptStateError
 from chronosdb.wal import KeyValue, Log
@@ -80,7 +81,7 @@ class Stretch(NamedTuple):
     stop_lsn: int
 
 
-class KeyIndex:
+class KeyIndex(View):
     """The key index of one replica. The holder of `lock` may call the blocking methods."""
 
     def __init__(self, store: KeyValue, log: Log) -> None:
@@ -119,23 +120,23 @@ class KeyIndex:
             self.saved_lsn = self.read_lsn = start_lsn
         self.keyed_lsn = stop_lsn
 
-    def load(self, applied_lsn: int) -> None:
-        """Continue from the checkpoint at `applied_lsn`. Start over if the rows are doubtful."""
+    def load(self, lsn: int) -> None:
+        """Continue from the checkpoint at `lsn`. Start over if the rows are doubtful."""
         try:
             catalog, progress = self._saved()
         except (CorruptStateError, msgspec.MsgspecError):
             self._store.write((), [_CATALOG, _PROGRESS])
             self._store.delete_range(b"", b"\xff")
             catalog, progress = Catalog(), None
-        if progress is None or progress.applied_lsn != applied_lsn:
-            progress = _Progress(applied_lsn, 0, 0, applied_lsn)
+        if progress is None or progress.applied_lsn != lsn:
+            progress = _Progress(lsn, 0, 0, lsn)
         self._catalog, self.keyed_lsn = catalog, progress.keyed_lsn
         self.saved_lsn = self.read_lsn = max(catalog.saved_lsn, progress.saved_lsn)
 
-    def begin_checkpoint(self, applied_lsn: int) -> list[tuple[bytes, bytes]]:
-        """Return the row that belongs into the checkpoint at `applied_lsn`."""
-        progress = _Progress(applied_lsn, self._catalog.runs, self.saved_lsn, self.keyed_lsn)
-        return [(_PROGRESS, msgspec.msgpack.encode(progress))]
+    def begin_checkpoint(self, cut: Cut) -> Changes:
+        """Capture how far the index has come. Its entries are saved apart from checkpoints."""
+        progress = _Progress(cut.lsn, self._catalog.runs, self.saved_lsn, self.keyed_lsn)
+        return Changes([(_PROGRESS, msgspec.msgpack.encode(progress))])
 
     def read(self, nbytes: int) -> Stretch:
         """Read the keys of the next `nbytes` of the log, for `add`. Does blocking I/O.

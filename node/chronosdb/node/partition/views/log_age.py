@@ -15,8 +15,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.dedup_expiry import Place
 from chronosdb.node.runtime.clock import CREDIBLE_STEP_MS
+from chronosdb.wal import KeyValue
 
 #: Log time that is ahead by less is left for the clock to catch up with.
 _AHEAD_MS: Final = 600_000
@@ -36,12 +38,15 @@ class _Mark(NamedTuple):
 _decode: Final = msgspec.msgpack.Decoder(tuple[int, list[_Mark]]).decode
 
 
-class LogAge:
+class LogAge(View):
     """Measures the age of records by node uptime when their timestamps lie in the future."""
 
-    def __init__(self, saved: bytes | None = None) -> None:
-        """Start empty, or restore the state saved by `to_bytes`. Raises MsgspecError if invalid."""
-        self._uptime_ms, self._marks = (0, list[_Mark]()) if saved is None else _decode(saved)
+    def __init__(self, store: KeyValue) -> None:
+        self._store = store
+        self.clear()
+
+    def clear(self) -> None:
+        self._uptime_ms, self._marks = 0, list[_Mark]()
         #: The clocks at the last `observe`.
         self._now_ms: int | None = None
         self._monotonic_ms: int | None = None
@@ -81,9 +86,12 @@ class LogAge:
         count = bisect_right(self._marks, self._uptime_ms - age_ms - 1, key=lambda m: m.uptime_ms)
         return self._marks[count - 1].place if count else Place(0, 0)
 
-    def to_bytes(self) -> bytes:
-        """Encode the uptime and the (uptime, log position) samples for a checkpoint."""
-        return msgspec.msgpack.encode((self._uptime_ms, self._marks))
+    def load(self, _lsn: int, /) -> None:
+        if (saved := self._store.get(b"")) is not None:
+            self._uptime_ms, self._marks = _decode(saved)
+
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
+        return Changes([(b"", msgspec.msgpack.encode((self._uptime_ms, self._marks)))])
 
     def _thin(self) -> None:
         """Save memory by dropping (uptime, LSN) samples that lie close together.

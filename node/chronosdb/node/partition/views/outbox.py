@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter, deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -17,7 +17,8 @@ from chronosdb.node.partition.stored.relay_records import (
     Numbered,
     Serial,
 )
-from chronosdb.wal import Record
+from chronosdb.node.partition.stored.view import Changes, Cut, View
+from chronosdb.wal import KeyValue, Record
 from chronosdb.wire.errors import Overloaded
 from chronosdb.wire.messages import LogName
 
@@ -45,10 +46,16 @@ def size_in_memory(entry: Entry) -> int:
     return _ENTRY_BYTES + len(entry.batch) + (len(offset.metadata) if offset else 0)
 
 
-class Outbox:
+class Outbox(View):
     """The queue of outgoing effects for each target, and the last effect received from each source."""
 
-    def __init__(self, saved: bytes | None = None) -> None:
+    def __init__(self, store: KeyValue) -> None:
+        self._store = store
+        #: Called with the target of each new entry.
+        self.on_added: Callable[[LogName], None] = lambda _: None
+        self.clear()
+
+    def clear(self) -> None:
         #: Invariant: each queue is in serial order, and none is empty.
         self.queues: dict[LogName, deque[Numbered]] = {}
         #: By the source's log id. Entries up to these have been applied (guarantee I20).
@@ -56,13 +63,13 @@ class Outbox:
         #: The number of queued effects.
         self.backlog = 0
         #: Whether the partition has sent or received any effect.
-        self.is_used = saved is not None
-        #: Called with the target of each new entry.
-        self.on_added: Callable[[LogName], None] = lambda _: None
+        self.is_used = False
         self._nbytes = Counter[LogName]()
-        if saved is not None:
+
+    def load(self, _lsn: int, /) -> None:
+        if (saved := self._store.get(b"")) is not None:
             state = _decode(saved)
-            self.received = state.received
+            self.is_used, self.received = True, state.received
             self.add(sorted([*state.entries, *state.kafka_entries], key=lambda one: one[0]))
 
     @property
@@ -99,13 +106,13 @@ class Outbox:
             for source, serial in relay_records.read_received(record).items():
                 self.received[source] = max(serial, self.received.get(source, NO_SERIAL))
 
-    def begin_checkpoint(self, key: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         """Copy the state now, and encode it lazily in the checkpoint thread."""
         entries = [numbered for queue in self.queues.values() for numbered in queue]
         native = [(serial, one) for serial, one in entries if not isinstance(one, KafkaEntry)]
         kafka = [(serial, one) for serial, one in entries if isinstance(one, KafkaEntry)]
         copies = [_Saved(native, dict(self.received), kafka)] if self.is_used else []
-        return ((key, msgspec.msgpack.encode(copy)) for copy in copies)
+        return Changes((b"", msgspec.msgpack.encode(copy)) for copy in copies)
 
     def add(self, entries: Iterable[Numbered]) -> None:
         """Queue entries whose serials are above all earlier ones."""

@@ -10,13 +10,14 @@ it was written after its group was last created or reset.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from typing import Final, NamedTuple
 
 import msgspec
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Run
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.sched import RunSet
 from chronosdb.wal import KeyValue, Record
 
@@ -64,7 +65,7 @@ class _Head(msgspec.Struct, frozen=True, array_like=True):
 _decode_head: Final = msgspec.msgpack.Decoder(_Head).decode
 
 
-class Outcomes:
+class Outcomes(View):
     """The outcomes of one partition's fired events."""
 
     def __init__(self, store: KeyValue) -> None:
@@ -85,9 +86,7 @@ class Outcomes:
         self._writing: dict[int, dict[bytes, bytes]] = {}
         self._trimmed = 0
 
-    def load(self, known_from: int) -> None:
-        """Load the last checkpoint."""
-        self.known_from = known_from
+    def load(self, _lsn: int, /) -> None:
         if (raw := self._store.get(_HEAD)) is not None:
             head = _decode_head(raw)
             self._births, self.withdrawn = head.births, RunSet(records.unpack_runs(head.withdrawn))
@@ -154,21 +153,19 @@ class Outcomes:
                 found.append(Mark(group, first, last + 1, tag, lsn))
         return sorted(found, key=lambda mark: mark.lsn)
 
-    def begin_checkpoint(self, first: int) -> Iterator[tuple[bytes, bytes]]:
-        """Return the rows to write. `first` is the lowest position that the log still holds."""
+    def begin_checkpoint(self, cut: Cut) -> Changes:
+        """Capture the new rows, and drop those of positions that the log no longer holds."""
         assert not self._writing
+        first = cut.first_position
         self._writing, self._fresh = self._fresh, {}
         parts = list(self._writing.values())
         if self.withdrawn.remove(0, first) or self._is_head_changed:
             head = _Head(self._births, self.withdrawn.edges().tobytes())
             parts.append({_HEAD: msgspec.msgpack.encode(head)})
         self._is_head_changed = False
-        return (row for part in parts for row in part.items())
-
-    def stale_rows(self, first: int) -> list[tuple[bytes, bytes]]:
-        """Return the key range of the positions below `first`, unless it was returned before."""
         trimmed, self._trimmed = self._trimmed, first
-        return [(_ROWS, _row_key(first))] if first > trimmed else []
+        stale = [(_ROWS, _row_key(first))] if first > trimmed else []
+        return Changes((row for part in parts for row in part.items()), stale=stale)
 
     def end_checkpoint(self) -> None:
         """Free the rows that the checkpoint has saved."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from typing import Final
 
 import msgspec
@@ -12,8 +11,9 @@ from chronosdb.node.partition.stored import producer_records, records
 from chronosdb.node.partition.stored.producer_records import Producer, Status
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.stored.relay_records import KafkaEntry, Serial
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.outbox import Outbox, size_in_memory
-from chronosdb.wal import Log, Record
+from chronosdb.wal import KeyValue, Log, Record
 from chronosdb.wire.messages import LogName
 
 #: A range of LSNs that holds one record.
@@ -45,11 +45,16 @@ _decode: Final = msgspec.msgpack.Decoder(
 ).decode
 
 
-class Producers:
+class Producers(View):
     """The view of PRODUCERS and HOLD records. Transactional ids are known by a 16-byte key."""
 
-    def __init__(self, outbox: Outbox) -> None:
+    def __init__(self, store: KeyValue, log: Log, outbox: Outbox) -> None:
+        self._store = store
+        self._log = log
         self._outbox = outbox
+        self.clear()
+
+    def clear(self) -> None:
         #: Roughly in the order of their last use.
         self.states: dict[bytes, Producer] = {}
         #: The keys whose status is OPEN.
@@ -87,25 +92,25 @@ class Producers:
                 if producer is not None and producer.status is Status.COMMITTED:
                     self._release(key, held, record)
 
-    def begin_checkpoint(self, key: bytes) -> Iterable[tuple[bytes, bytes]]:
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         """Copy the state now, and encode it lazily. Held entries are read from the log again."""
         if not self._is_used:
-            return ()
+            return Changes()
         spans = sorted(span for held in self.held.values() for span in held.spans)
         copies = [(dict(self.states), spans, list(self.released()))]
-        return ((key, msgspec.msgpack.encode(copy)) for copy in copies)
+        return Changes((b"", msgspec.msgpack.encode(copy)) for copy in copies)
 
-    def load(self, saved: bytes | None, log: Log) -> None:
+    def load(self, _lsn: int, /) -> None:
         """Restore a checkpoint. Retention deletes only the records of finished transactions."""
-        if saved is None:
+        if (saved := self._store.get(b"")) is None:
             return
         self._is_used = True
         states, spans, self._released = _decode(saved)
         for key, producer in states.items():
             self._set(key, producer)
         for start_lsn, stop_lsn in spans:
-            if start_lsn >= log.start_lsn:
-                for part in records.flatten(log.scan(start_lsn, stop_lsn)):
+            if start_lsn >= self._log.start_lsn:
+                for part in records.flatten(self._log.scan(start_lsn, stop_lsn)):
                     if part.kind == Kind.HOLD:
                         self._hold(part, start_lsn)
 

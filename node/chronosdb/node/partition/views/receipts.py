@@ -2,22 +2,27 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.wal import KeyValue
 
 
-class Receipts:
+class Receipts(View):
     """The receipts of one partition, kept for at least the dedup window."""
 
     def __init__(self, store: KeyValue) -> None:
         self._store = store
+        self.clear()
+
+    def clear(self) -> None:
         #: Applied since the last checkpoint began.
         self._fresh: dict[bytes, int] = {}
         #: Being written by the running checkpoint.
         self._writing: dict[bytes, int] = {}
         #: False only if there is no receipt, in memory or in the store.
-        self.is_used = store.last() is not None
+        self.is_used = False
+
+    def load(self, _lsn: int, /) -> None:
+        self.is_used = self._store.last() is not None
 
     def add(self, token: bytes, result: int) -> None:
         self._fresh[token] = result
@@ -33,11 +38,12 @@ class Receipts:
         raw = self._store.get(token)
         return None if raw is None else int.from_bytes(raw, "little")
 
-    def begin_checkpoint(self) -> Iterator[tuple[bytes, bytes]]:
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
         """Return the rows to write. The receipts stay in memory until `end_checkpoint`."""
         assert not self._writing
         self._writing, self._fresh = self._fresh, {}
-        return ((token, result.to_bytes(8, "little")) for token, result in self._writing.items())
+        results = self._writing.items()
+        return Changes((token, result.to_bytes(8, "little")) for token, result in results)
 
     def end_checkpoint(self) -> None:
         """Free the receipts that the checkpoint has saved."""

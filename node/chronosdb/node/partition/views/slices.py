@@ -58,7 +58,7 @@ class Portion:
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class TimerRange:
     """A read handle on the timers due in [start_ms, stop_ms), safe to use in a worker thread."""
 
     store: KeyValue
@@ -128,12 +128,12 @@ class Slices:
         runs = [*self._saving.ordered(), *self._unsaved.ordered()]
         return [_until(_since(run, start_ms), stop_ms) for run in runs]
 
-    def view(self, start_ms: int, stop_ms: int = NEVER_MS) -> View:
+    def view(self, start_ms: int, stop_ms: int = NEVER_MS) -> TimerRange:
         """Return a handle from which a worker thread can read timers due in [start_ms, stop_ms)."""
         recent = self.recent(start_ms, stop_ms)
-        return View(self._store, start_ms, stop_ms, recent, self._saving_lsn)
+        return TimerRange(self._store, start_ms, stop_ms, recent, self._saving_lsn)
 
-    def complete(self, view: View, portion: Portion) -> Due:
+    def complete(self, view: TimerRange, portion: Portion) -> Due:
         """Add the in-memory timers to those that were read from `view`, in (due, offset) order.
 
         A checkpoint during the read moves timers from memory to the store, so this takes the

@@ -8,11 +8,11 @@ LSN, or from the first record if the checkpoint is unusable.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from functools import partial
-from itertools import chain, islice
-from typing import Final
+from itertools import islice
+from typing import Final, TypeVar
 
 import msgspec
 import numpy as np
@@ -25,11 +25,13 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.kept_index import KeptIndex
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
-from chronosdb.node.partition.stored.records import GroupSnapshot, Kind
+from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views import checkpoint_chain, erasures
 from chronosdb.node.partition.views.dedup import DedupIndex
 from chronosdb.node.partition.views.dedup_expiry import DedupExpiry, Place
 from chronosdb.node.partition.views.epochs import EpochHistory, EpochStart
+from chronosdb.node.partition.views.groups import Groups
 from chronosdb.node.partition.views.key_index import KeyIndex
 from chronosdb.node.partition.views.log_age import LogAge
 from chronosdb.node.partition.views.outbox import Outbox
@@ -38,23 +40,16 @@ from chronosdb.node.partition.views.producers import Producers
 from chronosdb.node.partition.views.receipts import Receipts
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
-from chronosdb.sched import CorruptStateError, Cursor, RetryRows, RetryTable
+from chronosdb.sched import CorruptStateError
 from chronosdb.wal import KeyValue, Log, Record
 
 logger = logging.getLogger(__name__)
 
 _META_KEY: Final = b"meta"
 _EXPIRED_KEY: Final = b"forgotten"
-_AGE_KEY: Final = b"age"
-_OUTBOX_KEY: Final = b"outbox"
-_PRODUCERS_KEY: Final = b"producers"
-_GROUPS: Final = b"group:"
+_OUTBOX: Final = b"outbox"
 _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
-_CARRIED: Final = b"carried:"
-_OUTCOMES: Final = b"outcome:"
-_KEPT_KEY: Final = b"kept"
-_KEYS: Final = b"key:"
 _EVENT_KINDS: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
 #: Looking up an enum member is slow before Python 3.12.
@@ -85,53 +80,8 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
 
 _decode_meta: Final = msgspec.msgpack.Decoder(_Meta).decode
 _decode_place: Final = msgspec.msgpack.Decoder(Place).decode
-_decode_group: Final = msgspec.msgpack.Decoder(GroupSnapshot).decode
 
-
-@dataclass(slots=True)
-class GroupState:
-    """A consumer group's durable progress in one partition.
-
-    Resetting the group creates a new instance instead of changing this one.
-    """
-
-    #: Settled positions. Invariant (I7): never goes back, except by a GROUP record (reset).
-    cursor: Cursor
-    #: Failed deliveries to try again. Invariant: none of them is settled.
-    retries: RetryTable = field(default_factory=RetryTable)
-    #: Log time of the creation or last reset, which identifies the group's incarnation.
-    since_ms: int = 0
-    #: The text that a Kafka client committed with its offset.
-    metadata: str = ""
-
-    def settle(self, start: int, stop: int) -> None:
-        """Mark the events in [start, stop), in delivery order, as done, and drop their retries."""
-        self.cursor.settle(start, stop)
-        self.retries.drop(start, stop)
-
-    def retry(self, rows: RetryRows) -> None:
-        """Record retries for failed deliveries, except those already acked (guarantee I8)."""
-        is_open = [not self.cursor.is_settled(position) for position in rows["position"].tolist()]
-        self.retries.update(rows.compress(is_open))
-
-    def copy(self) -> GroupState:
-        return GroupState(
-            self.cursor.copy(), RetryTable(self.retries), self.since_ms, self.metadata
-        )
-
-    def snapshot(self, name: str) -> GroupSnapshot:
-        """Encode the group's state for a GROUPS record or a checkpoint."""
-        rows = self.retries.rows()
-        return GroupSnapshot(
-            records.retries(name, rows), self.cursor.to_bytes(), self.since_ms, self.metadata
-        )
-
-    @classmethod
-    def of(cls, written: GroupSnapshot) -> GroupState:
-        """Restore a group from a snapshot. Raises CorruptStateError."""
-        retries = RetryTable()
-        retries.update(written.retries.packed)
-        return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
+V = TypeVar("V", bound=View)
 
 
 class PartitionState:
@@ -149,23 +99,27 @@ class PartitionState:
         self._log_id = log_id
         self._store = store
         memory = memory or TimerMemory()
-        self.timers = Timers(store.namespaced(_TIMERS), now_ms, memory)
         self._dedup_memory = memory.dedup
-        reserve = partial(memory.dedup.reserve, log_id)
-        self.dedup = DedupIndex(store, lambda: self.timers.pending, reserve, self.is_stored)
-        self.receipts = Receipts(store.namespaced(_RECEIPTS))
-        self.outbox = Outbox()
-        self.producers = Producers(self.outbox)
-        self.outcomes = Outcomes(store.namespaced(_OUTCOMES))
-        self.carried = CarryIndex(store.namespaced(_CARRIED), log)
-        self.kept = KeptIndex(log)
+        #: Each view with the prefix of its keys. A view may need earlier ones when it loads.
+        self._views: list[tuple[bytes, View]] = []
+        add, reserve = self._add_view, partial(memory.dedup.reserve, log_id)
+        self.timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
+        self.dedup = add(
+            b"", lambda rows: DedupIndex(rows, lambda: self.timers.pending, reserve, self.is_stored)
+        )
+        self.receipts = add(_RECEIPTS, Receipts)
+        self.groups = add(b"group:", Groups)
+        self.outbox = add(_OUTBOX, Outbox)
+        self.producers = add(b"producers", lambda rows: Producers(rows, log, self.outbox))
+        self.outcomes = add(b"outcome:", Outcomes)
+        self.carried = add(b"carried:", lambda rows: CarryIndex(rows, log))
+        self.kept = add(b"kept", lambda rows: KeptIndex(rows, log))
+        self.erasures = add(erasures.PREFIX, erasures.Erasures)
+        self.keys = add(b"key:", lambda rows: KeyIndex(rows, log))
+        self.age = add(b"age", LogAge)
+        #: Kept in files beside the log, and so part of no checkpoint.
         self.index = EventIndex(log)
-        self.erasures = erasures.Erasures(store.namespaced(erasures.PREFIX))
-        self.keys = KeyIndex(store.namespaced(_KEYS), log)
         self._dedup_expiry = DedupExpiry(log, self.receipts)
-        self.groups: dict[str, GroupState] = {}
-        #: Groups deleted since the last checkpoint began; the store may still have their rows.
-        self._ended: set[str] = set()
         self.epoch = 0
         #: Leader epochs up to `applied_lsn`.
         self.epochs = EpochHistory()
@@ -175,7 +129,6 @@ class PartitionState:
         self.applied_lsn = 0
         #: The offset of the next event there; None until a record has been applied.
         self._applied_offset: int | None = None
-        self.age = LogAge()
         #: The end of the last GROUPS record. The live state of all segments that are deleted, or
         #: about to be, was rewritten before this LSN.
         self.rewritten_lsn = 0
@@ -191,6 +144,11 @@ class PartitionState:
         self.trimmed_position = log.segments()[0].start.position
         #: The position in the last START record. Lower ones may still be in the log.
         self.deleted_below = 0
+
+    def _add_view(self, prefix: bytes, create: Callable[[KeyValue], V]) -> V:
+        view = create(self._store.namespaced(prefix))
+        self._views.append((prefix, view))
+        return view
 
     @property
     def first_position(self) -> int:
@@ -256,16 +214,12 @@ class PartitionState:
                 if (group := self.groups.get(retries.group)) is not None:
                     group.retry(retries.packed)
             case Kind.GROUP:
-                self._apply_group(records.read_group(record), record)
+                change = records.read_group(record)
+                self.outcomes.begin_group(change, record.lsn)
+                self.groups.apply(change, record.ts_ms)
             case Kind.GROUPS:
-                self._restore_groups(records.read_groups(record))
+                self.groups.restore(records.read_groups(record))
                 self.rewritten_lsn = record.next_lsn
-
-    def _restore_groups(self, written: Iterable[GroupSnapshot]) -> None:
-        """Add the consumer groups that are in a snapshot but missing from the current state."""
-        for one in written:
-            if one.retries.group not in self.groups:
-                self.groups[one.retries.group] = GroupState.of(one)
 
     def _apply_change(self, record: Record) -> None:
         match record.kind:
@@ -301,16 +255,6 @@ class PartitionState:
         else:
             self.outbox.apply(record)
 
-    def _apply_group(self, body: records.Group, record: Record) -> None:
-        self.outcomes.begin_group(body, record.lsn)
-        if body.start == records.ENDED:
-            self._ended.add(body.group)
-            self.groups.pop(body.group, None)
-        else:
-            self.groups[body.group] = GroupState(
-                Cursor(body.start), since_ms=record.ts_ms, metadata=body.metadata
-            )
-
     def _apply_carry(self, carry: Carry) -> None:
         """Apply a CARRY record, which holds events copied out of expired segments.
 
@@ -342,6 +286,10 @@ class PartitionState:
         self.dedup.restore({ids[i]: int(offsets[i]) for i in np.flatnonzero(orphans).tolist()})
         moved = orphans & (carry.due_ms != np.frombuffer(carry.batch.due, np.int64))
         self.timers.restore_ended(Due(carry.due_ms[moved], offsets[moved]))
+
+    def may_show(self, offset: int) -> bool:
+        """Tell whether the event at `offset` may be read or matched: it was not erased."""
+        return offset not in self.erasures.offsets
 
     def is_stored(self, offset: int) -> bool:
         """Tell whether retention has kept the event at `offset`."""
@@ -397,7 +345,7 @@ class PartitionState:
     def drop_old_outboxes(self) -> None:
         """Remove from the store's files the effects that were relayed. Does blocking I/O."""
         if self.outbox.is_used:
-            self._store.compact(_OUTBOX_KEY[:-1], _OUTBOX_KEY + b"\0")
+            self._store.compact(_OUTBOX[:-1], _OUTBOX + b"\0")
 
     def has_excess_ids(self) -> bool:
         """Tell whether a checkpoint must free unsaved ids to keep the node within its budget."""
@@ -461,48 +409,22 @@ class PartitionState:
             self.deleted_below,
         )
         first = self._log.segments()[0].start.position
-        counts, spent = self.timers.counts.begin_checkpoint(self.applied_lsn, self.timers.pending)
-        puts = chain(
-            self.dedup.begin_checkpoint(reached.offset, window.lsn),
-            _prefixed(_RECEIPTS, self.receipts.begin_checkpoint()),
-            _prefixed(_TIMERS, self.timers.begin_checkpoint(self.applied_lsn)),
-            _prefixed(_TIMERS, counts),
-            _prefixed(_CARRIED, self.carried.begin_checkpoint()),
-            _prefixed(_OUTCOMES, self.outcomes.begin_checkpoint(first)),
-            _prefixed(_KEYS, self.keys.begin_checkpoint(self.applied_lsn)),
-            _prefixed(erasures.PREFIX, self.erasures.begin_checkpoint()),
-            self.kept.begin_checkpoint(_KEPT_KEY),
-            self._saved_groups(),
-            self.outbox.begin_checkpoint(_OUTBOX_KEY),
-            self.producers.begin_checkpoint(_PRODUCERS_KEY),
-            [(_AGE_KEY, self.age.to_bytes())],
-            [(_META_KEY, msgspec.msgpack.encode(meta))],
-        )
-        ranges = self.timers.stale_rows(), self.timers.ended_rows(self.dedup.lowest_retained)
-        stale = [(_TIMERS + low, _TIMERS + high) for low, high in ranges]
-        stale += [(_OUTCOMES + a, _OUTCOMES + b) for a, b in self.outcomes.stale_rows(first)]
-        ended = [_GROUPS + name.encode() for name in self._ended - self.groups.keys()]
-        self._ended.clear()
+        cut = Cut(self.applied_lsn, first, reached.offset, window.lsn)
+        changes = [(prefix, view.begin_checkpoint(cut)) for prefix, view in self._views]
+        changes += [
+            (_TIMERS, Changes(stale=[self.timers.ended_rows(self.dedup.lowest_retained)])),
+            (_META_KEY, Changes([(b"", msgspec.msgpack.encode(meta))])),
+        ]
+        forgotten = map(_RECEIPTS.__add__, forgotten)
         return Checkpoint(
-            self._store,
-            puts,
-            chain(self.dedup.garbage(), ended, map(_TIMERS.__add__, spent)),
-            map(_RECEIPTS.__add__, forgotten),
-            reached,
-            stale,
-            self.applied_lsn,
-            self.dedup.load_filters,
+            self._store, changes, forgotten, reached, cut.lsn, self.dedup.load_filters
         )
 
     def end_checkpoint(self, checkpoint: Checkpoint) -> None:
         """Mark a checkpoint as saved, and free the in-memory copies of the data that it wrote."""
-        self.dedup.end_checkpoint()
+        for _, view in self._views:
+            view.end_checkpoint()
         self._dedup_memory.must_save(self._log_id, self.dedup.unsaved)
-        self.receipts.end_checkpoint()
-        self.timers.end_checkpoint()
-        self.timers.counts.end_checkpoint()
-        self.carried.end_checkpoint()
-        self.outcomes.end_checkpoint()
         self.saved_lsn = checkpoint.applied_lsn
         self._log.release_files()
 
@@ -541,22 +463,12 @@ class PartitionState:
         self.applied_ms = meta.applied_ms
         forgotten = self._store.get(_EXPIRED_KEY)
         self._dedup_expiry.begin_at(Place(0, 0) if forgotten is None else _decode_place(forgotten))
-        self.age = LogAge(self._store.get(_AGE_KEY))
-        self.timers.load()
-        self.outbox = Outbox(self._store.get(_OUTBOX_KEY))
-        self.producers = Producers(self.outbox)
-        self.producers.load(self._store.get(_PRODUCERS_KEY), self._log)
-        for key, raw in self._store.scan(_GROUPS, _GROUPS[:-1] + b";"):
-            saved = _decode_group(raw)
-            self.groups[key[len(_GROUPS) :].decode()] = GroupState.of(saved)
+        for _, view in self._views:
+            view.load(meta.applied_lsn)
         if meta.outcomes_from is None:
             self.outcomes.begin_at(self._log.next_position, meta.applied_lsn, self.groups)
         else:
-            self.outcomes.load(meta.outcomes_from)
-        self.kept = KeptIndex(self._log, self._store.get(_KEPT_KEY))
-        self.erasures.load()
-        self.keys.load(self.applied_lsn)
-        self.dedup.load()  # Last, because `_reset` does not undo it.
+            self.outcomes.known_from = meta.outcomes_from
         return True
 
     def _reset(self) -> None:
@@ -565,32 +477,14 @@ class PartitionState:
             # First, so that a crash cannot leave half of the rows looking like a checkpoint.
             self._store.write((), [_META_KEY])
         self._store.delete_range(b"", b"\xff")
-        self.timers.begin_rebuild()
-        self.dedup.endings.clear()
-        self.carried.clear()
-        self.outcomes.clear()
-        self.keys.clear()
-        self.kept = KeptIndex(self._log)
-        self.erasures.clear()
-        self.groups.clear()
-        self.outbox = Outbox()
-        self.producers = Producers(self.outbox)
-        self._ended.clear()
+        for _, view in self._views:
+            view.clear()
         self.epochs.clear()
-        self.age = LogAge()
         # Pending events of deleted segments are restored from CARRY records.
         start = self._log.segments()[0].start
         self.epoch = self.rewritten_lsn = self.saved_lsn = self.deleted_below = 0
         self.applied_lsn, self.applied_ms = start.lsn, start.ts_ms
         self._dedup_expiry.begin_at(Place(0, 0))
-
-    def _saved_groups(self) -> Iterator[tuple[bytes, bytes]]:
-        """Copy the groups now, and encode them lazily in the checkpoint thread."""
-        groups = [(name, group.copy()) for name, group in self.groups.items()]
-        return (
-            (_GROUPS + name.encode(), msgspec.msgpack.encode(group.snapshot(name)))
-            for name, group in groups
-        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -598,24 +492,30 @@ class Checkpoint:
     """A snapshot of the partition's state at `applied_lsn`, ready to be written."""
 
     store: KeyValue
-    puts: Iterable[tuple[bytes, bytes]]
-    deletes: Iterable[bytes]
+    #: Each view's changes, with the prefix of its keys.
+    changes: Sequence[tuple[bytes, Changes]]
     #: Keys of expired receipts before `reached`. They are rescanned unless `reached` is saved.
     forgotten: Iterator[bytes]
     reached: Place
-    stale: Sequence[tuple[bytes, bytes]]
     applied_lsn: int
     on_written: Callable[[], None]
 
     def write(self) -> None:
         """Write the checkpoint atomically, then delete obsolete keys. Does blocking I/O."""
-        checkpoint_chain.write(self.store, self.puts, self.deletes)
+        self.write_atomic_part()
         self.on_written()
         while keys := list(islice(self.forgotten, _DELETES_PER_BATCH)):
             self.store.write((), keys)
         self.store.write([(_EXPIRED_KEY, msgspec.msgpack.encode(self.reached))])
-        for start, stop in self.stale:
-            self.store.delete_range(start, stop)
+        for prefix, one in self.changes:
+            for start, stop in one.stale:
+                self.store.delete_range(prefix + start, prefix + stop)
+
+    def write_atomic_part(self) -> None:
+        """Write what recovery needs. Does blocking I/O."""
+        puts = ((prefix + key, value) for prefix, one in self.changes for key, value in one.puts)
+        deletes = (prefix + key for prefix, one in self.changes for key in one.deletes)
+        checkpoint_chain.write(self.store, puts, deletes)
 
 
 class UnknownRecord(Exception):
@@ -644,7 +544,3 @@ def durable_lsn(store: KeyValue, log_id: bytes) -> int:
     """
     meta = saved_meta(store)
     return meta.durable_lsn if meta is not None and meta.log_id == log_id else 0
-
-
-def _prefixed(prefix: bytes, rows: Iterable[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-    return ((prefix + key, value) for key, value in rows)

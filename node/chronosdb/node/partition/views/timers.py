@@ -18,13 +18,14 @@ import msgspec
 import numpy as np
 
 from chronosdb.node.partition.stored.due import NOTHING, Due, Int64s, joined
+from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.due_counts import DueCounts
 from chronosdb.node.partition.views.slices import (
     BEGINNING_MS,
     NEVER_MS,
     Portion,
     Slices,
-    View,
+    TimerRange,
     stale_rows,
 )
 from chronosdb.node.partition.views.timer_memory import TimerMemory
@@ -43,7 +44,7 @@ _decode_moved: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 _decode_kept: Final = msgspec.msgpack.Decoder(dict[int, bytes]).decode
 
 
-class Timers:
+class Timers(View):
     """Pending offsets and their due times.
 
     `pending` holds exactly the events published but neither fired nor cancelled (guarantee I13).
@@ -56,10 +57,9 @@ class Timers:
         self._slices = Slices(store)
         #: During an audit: the offsets whose timer has not been seen yet.
         self._unconfirmed = PendingSet()
-        self.clear()
+        self._empty()
 
-    def clear(self) -> None:
-        """Drop all in-memory timer state."""
+    def _empty(self) -> None:
         self.pending = PendingSet()
         self.cancelled = PendingSet()
         #: The cancelled events that each CARRY record holds, by its LSN.
@@ -81,12 +81,12 @@ class Timers:
         #: The earliest due time that left the wheel while its FIRE record is still being written.
         self._taken_ms: int | None = None
 
-    def begin_rebuild(self) -> None:
+    def clear(self) -> None:
         """Clear all timers before a rebuild from the log, during which the wheel stays empty.
 
         Most timers of a long log have already fired, so they never need to enter the wheel.
         """
-        self.clear()
+        self._empty()
         self._horizon_ms = BEGINNING_MS
 
     def publish(self, due_ms: Int64s, first_offset: int) -> None:
@@ -256,11 +256,11 @@ class Timers:
         mask = self.pending.filter(due.offsets) if len(self.cancelled) else None
         return due if mask is None else due.where(mask)
 
-    def view(self, start_ms: int, end_ms: int) -> View:
+    def view(self, start_ms: int, end_ms: int) -> TimerRange:
         """Return a snapshot of the timers due in [start_ms, end_ms), for a worker thread to read."""
         return self._slices.view(start_ms, end_ms)
 
-    def listed(self, view: View, portion: Portion) -> Due:
+    def listed(self, view: TimerRange, portion: Portion) -> Due:
         """Return the timers that are pending now in the time range that was read from `view`."""
         return self._valid(self._slices.complete(view, portion))
 
@@ -298,7 +298,7 @@ class Timers:
         """Whether the wheel is low on timers and more remain to be loaded."""
         return self._horizon_ms is not None and len(self.wheel) < self._low_mark
 
-    def missing(self) -> View:
+    def missing(self) -> TimerRange:
         """Return a reader of the timers that are not yet loaded into the timing wheel.
 
         No checkpoint may run while the reader is in use.
@@ -306,7 +306,7 @@ class Timers:
         assert self._horizon_ms is not None
         return self._slices.view(self._horizon_ms)
 
-    def read(self, view: View) -> list[Portion]:
+    def read(self, view: TimerRange) -> list[Portion]:
         """Read the next timers to load into the wheel. Does blocking I/O, in any thread."""
         return view.first(max(1, min(_STEP, self._memory.share // 4))).parts(_STEP)
 
@@ -324,7 +324,7 @@ class Timers:
         due = joined([portion.due, *self._slices.recent(start_ms, end_ms)])
         self._insert(self._valid(due))
 
-    def load(self) -> None:
+    def load(self, _lsn: int, /) -> None:
         """Load the timer state of the last checkpoint, if any, without filling the wheel yet."""
         raw = self._store.get(_PENDING_KEY)
         if raw is None:
@@ -357,8 +357,9 @@ class Timers:
             while self.has_capacity and self._is_past_horizon(self._started_ms):
                 self._load_at_once()
 
-    def begin_checkpoint(self, lsn: int) -> Iterator[tuple[bytes, bytes]]:
-        """Return the key-value pairs to checkpoint. They stay in memory until `end_checkpoint`."""
+    def begin_checkpoint(self, cut: Cut) -> Changes:
+        """Capture the new timers and their counts, which stay in memory until `end_checkpoint`."""
+        counts, spent = self.counts.begin_checkpoint(cut.lsn, self.pending)
         self._saving_ended, self._ended = self._ended, {}
         kept = {lsn: offsets.to_bytes() for lsn, offsets in self._kept.items()}
         head = [
@@ -373,16 +374,14 @@ class Timers:
         ]
         unfired_ms = self._unfired_ms()
         since_ms = NEVER_MS if unfired_ms is None else unfired_ms
-        return chain(head, ended, self._slices.begin_checkpoint(lsn, since_ms))
+        puts = chain(head, ended, self._slices.begin_checkpoint(cut.lsn, since_ms), counts)
+        return Changes(puts, spent, [stale_rows(unfired_ms)])
 
     def end_checkpoint(self) -> None:
         """Free the in-memory copies of the timers that the checkpoint has saved."""
         self._slices.end_checkpoint()
+        self.counts.end_checkpoint()
         self._saving_ended = {}
-
-    def stale_rows(self) -> tuple[bytes, bytes]:
-        """Return the range of keys to delete because all timers stored under them are obsolete."""
-        return stale_rows(self._unfired_ms())
 
     def ended_rows(self, offset: int) -> tuple[bytes, bytes]:
         """Return the key range that stores the final due times of rescheduled events.

@@ -18,7 +18,7 @@ from chronosdb.node.partition.stored.due import FEW
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.event_state import EventState
-from chronosdb.node.partition.views.state import GroupState
+from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.sched import RetryRows, RunSet

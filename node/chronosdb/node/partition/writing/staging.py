@@ -23,7 +23,8 @@ from chronosdb.node.partition.stored.producer_records import Producer
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.relay_records import Serial
 from chronosdb.node.partition.views.event_state import EventState, event_state
-from chronosdb.node.partition.views.state import GroupState, PartitionState
+from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.sched import RunSet
@@ -131,7 +132,7 @@ class Staging(Struct):
         None means a conflict. Once the id is no longer reserved, only the same event for the same
         due time is a repeat, and any other is new.
         """
-        same = existing.same_content and offset not in self.state.erasures.offsets
+        same = existing.same_content and self.state.may_show(offset)
         if self.state.dedup.is_reserved(offset):
             return same or None
         return same and existing.same_due

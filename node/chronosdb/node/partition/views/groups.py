@@ -1,0 +1,105 @@
+"""The durable progress of a partition's consumer groups."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+
+from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.records import GroupSnapshot
+from chronosdb.node.partition.stored.view import Changes, Cut, View
+from chronosdb.sched import Cursor, RetryRows, RetryTable
+from chronosdb.wal import KeyValue
+
+_decode: Final = msgspec.msgpack.Decoder(GroupSnapshot).decode
+
+
+@dataclass(slots=True)
+class GroupState:
+    """A consumer group's durable progress in one partition.
+
+    Resetting the group creates a new instance instead of changing this one.
+    """
+
+    #: Settled positions. Invariant (I7): never goes back, except by a GROUP record (reset).
+    cursor: Cursor
+    #: Failed deliveries to try again. Invariant: none of them is settled.
+    retries: RetryTable = field(default_factory=RetryTable)
+    #: Log time of the creation or last reset, which identifies the group's incarnation.
+    since_ms: int = 0
+    #: The text that a Kafka client committed with its offset.
+    metadata: str = ""
+
+    def settle(self, start: int, stop: int) -> None:
+        """Mark the events in [start, stop), in delivery order, as done, and drop their retries."""
+        self.cursor.settle(start, stop)
+        self.retries.drop(start, stop)
+
+    def retry(self, rows: RetryRows) -> None:
+        """Record retries for failed deliveries, except those already acked (guarantee I8)."""
+        is_open = [not self.cursor.is_settled(position) for position in rows["position"].tolist()]
+        self.retries.update(rows.compress(is_open))
+
+    def copy(self) -> GroupState:
+        return GroupState(
+            self.cursor.copy(), RetryTable(self.retries), self.since_ms, self.metadata
+        )
+
+    def snapshot(self, name: str) -> GroupSnapshot:
+        """Encode the group's state for a GROUPS record or a checkpoint."""
+        rows = self.retries.rows()
+        return GroupSnapshot(
+            records.retries(name, rows), self.cursor.to_bytes(), self.since_ms, self.metadata
+        )
+
+    @classmethod
+    def of(cls, written: GroupSnapshot) -> GroupState:
+        """Restore a group from a snapshot. Raises CorruptStateError."""
+        retries = RetryTable()
+        retries.update(written.retries.packed)
+        return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
+
+
+class Groups(dict[str, GroupState], View):
+    """The groups by name. Each has one row in the store."""
+
+    def __init__(self, store: KeyValue) -> None:
+        super().__init__()
+        self._store = store
+        #: Groups deleted since the last checkpoint began; the store may still have their rows.
+        self._ended: set[str] = set()
+
+    def apply(self, body: records.Group, ts_ms: int) -> None:
+        """Create, reset or delete a group."""
+        if body.start == records.ENDED:
+            self._ended.add(body.group)
+            self.pop(body.group, None)
+        else:
+            self[body.group] = GroupState(
+                Cursor(body.start), since_ms=ts_ms, metadata=body.metadata
+            )
+
+    def restore(self, written: Iterable[GroupSnapshot]) -> None:
+        """Add the groups of a GROUPS record that are missing."""
+        for one in written:
+            if one.retries.group not in self:
+                self[one.retries.group] = GroupState.of(one)
+
+    def clear(self) -> None:
+        super().clear()
+        self._ended.clear()
+
+    def load(self, _lsn: int, /) -> None:
+        self.update({key.decode(): GroupState.of(_decode(raw)) for key, raw in self._store.scan()})
+
+    def begin_checkpoint(self, _cut: Cut, /) -> Changes:
+        """Copy the groups now, and encode them lazily in the checkpoint thread."""
+        groups = [(name, group.copy()) for name, group in self.items()]
+        ended, self._ended = self._ended - self.keys(), set()
+        return Changes(
+            ((name.encode(), msgspec.msgpack.encode(one.snapshot(name))) for name, one in groups),
+            [name.encode() for name in ended],
+        )
