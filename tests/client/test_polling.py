@@ -98,3 +98,39 @@ async def test_since_ms_tells_a_reset_from_a_redelivery(clock):
         await trio.sleep(1)
         await db.reset_group("t", "g", to="earliest", force=True)
         assert first.since_ms == again.since_ms < (await events.receive()).since_ms
+
+
+async def test_a_reserved_event_is_renewed_until_it_starts(clock):
+    async with backlog(clock, 1) as db, db.consume("t", group="g", max_runtime="1h") as events:
+        await trio.sleep(1)
+        [event] = await events.poll(reserve=True)
+        await trio.sleep(600)
+        assert not await events.poll()
+        assert await event.start()
+        await trio.sleep(600)
+        await event.ack()
+        assert (await db.story("t", "0")).of("g").failures == []
+
+
+@pytest.mark.parametrize("ack", [False, True])
+async def test_a_reserved_event_does_not_start_after_its_connection_was_lost(clock, ack):
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        await db.publish("t", b"", message_id="a")
+        async with db.consume("t", group="g") as events:
+            await trio.sleep(1)
+            [stale] = await events.poll(reserve=True)
+            await node.restart()
+            assert not await stale.start(ack=ack)
+            assert (await events.receive(5)).message_id == "a"
+
+
+async def test_a_start_with_an_ack_is_refused_if_only_the_node_knows_of_the_lost_lease(clock):
+    async with backlog(clock, 2) as db, db.consume("t", group="g") as events:
+        await trio.sleep(1)
+        first, second = await events.poll(reserve=True)
+        assert await first.start(ack=True)
+        assert (await db.group("t", "g")).lag == 1
+        await db.reset_group("t", "g", to="earliest", force=True)
+        assert not await second.start(ack=True)
+        assert (await db.group("t", "g")).lag == 2

@@ -346,3 +346,23 @@ async def test_a_shutdown_that_cancels_tasks_in_turn_uses_no_attempt(autojump_cl
                 await events.receive(timeout=others_s)
             await trio.sleep(3)  # The application cleans up.
         assert await outcome(db) == (1, [])
+
+
+async def test_an_event_that_was_only_reserved_is_never_blamed_for_a_crash(autojump_clock):
+    async def die_after_starting_one(node):
+        with trio.CancelScope() as life:
+            async with node.library() as db, consume(db) as events:
+                connection = await db._cluster.node("")
+                await trio.sleep(0.1)
+                for event in await events.poll(reserve=True):
+                    assert event.message_id != "0" or await event.start()
+                await trio.sleep(3)  # Renewals tell the node what has started.
+                connection._outbox.push = lambda _: None
+                connection._outbox.take_nowait()
+                life.cancel()
+        await trio.sleep(0.1)
+
+    async with queue(autojump_clock, 5, max_attempts=1) as (node, db):
+        for _ in range(5):
+            await die_after_starting_one(node)
+        assert await outcome(db) == (4, ["0"])

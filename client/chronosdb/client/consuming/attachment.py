@@ -68,6 +68,8 @@ class Attachment:
         self.can_postpone = connection.welcome.feature_level >= _POSTPONING_LEVEL
         #: Whether an idle handler was reported since the last delivery.
         self.idle = False
+        #: Set when the consumer has left the node, which ends its leases there.
+        self.detached = False
         self.clock = NodeClock()
         self.clock.observe(connection.welcome.server_ms, connection.opened_s)
         self.subscription = subscription
@@ -79,6 +81,11 @@ class Attachment:
         self._granting = self._freed_bytes = 0
         self._credit_queued = False
         self._buffer_bytes = 0
+
+    @property
+    def is_live(self) -> bool:
+        """Whether the node still knows the subscription, as far as the client can tell."""
+        return not (self.detached or self.connection.lost.is_set())
 
     def subscribe(
         self, options: SubscriptionOptions, credits_: int, sink: Sink, leave: Callable[[], object]

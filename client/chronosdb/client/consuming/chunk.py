@@ -39,6 +39,7 @@ class Chunk:
         "partition",
         "positions",
         "published",
+        "reserved",
         "running",
         "sent_ms",
         "since_ms",
@@ -72,6 +73,8 @@ class Chunk:
         self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
         #: The events that left the buffer, and wait for the response to a claim.
         self.claiming: set[int] = set()
+        #: The events that the application has only prefetched. Other threads may remove some.
+        self.reserved: set[int] = set()
         #: The events inside a `with` block. Other threads may add to it.
         self.running: set[int] = set()
         #: The events whose transaction was cancelled. Their enclosing block must not ack them.
@@ -85,6 +88,10 @@ class Chunk:
         """Return the indices of the events that the application has and has not settled."""
         marks = self.marks[: self.handed]
         return [i for i, mark in enumerate(marks) if mark == OPEN and i not in self.claiming]
+
+    def is_leased(self, index: int) -> bool:
+        """Tell whether an event is unsettled, and its lease is not known to have ended."""
+        return self.marks[index] == OPEN and self.attachment.is_live
 
     def has_expired(self, index: int, now_s: float) -> bool:
         """Tell whether an event is past its expiry time at the event loop time `now_s`."""

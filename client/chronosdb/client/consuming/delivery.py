@@ -24,6 +24,12 @@ class Settler(Protocol):
     #: Whether a worker settles the events whose handlers fail.
     supervised: bool
 
+    async def claim(self, event: Slice) -> bool:
+        """Ask the node whether a reserved event that may have crashed a consumer may start."""
+
+    async def ack_if_leased(self, event: Slice) -> bool:
+        """Acknowledge a delivery unless its lease has ended, and tell whether it had not."""
+
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge deliveries and wait until the ack is durable."""
 
@@ -98,6 +104,32 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def settled(self) -> bool:
         """Whether this delivery was acked, nacked, released or dead-lettered."""
         return self._chunk.marks[self._index] == SETTLED
+
+    async def start(self, *, ack: bool = False) -> bool:
+        """Begin the work on an event from `poll(reserve=True)`, and return whether to go on.
+
+        It returns False, and gives the event up, if the lease has ended, as it does with a lost
+        connection. Another consumer may then have the event.
+
+        With `ack`, the event is first acknowledged on condition that its lease still holds, so only
+        one consumer ever starts it. If no node answers within the client's timeout, the work may
+        start too, and the ack is retried in the background.
+        """
+        if not self._chunk.is_leased(self._index):
+            self._settler.release(self._slice, "released")
+            return False
+        if ack:
+            return await self._settler.ack_if_leased(self._slice)
+        return self._start_locally() or await self._settler.claim(self._slice)
+
+    def _start_locally(self) -> bool:
+        """Start the event if that needs no request, and tell whether it did. Thread-safe."""
+        chunk, index = self._chunk, self._index
+        needs_claim = index in chunk.reserved and any(chunk.suspicion[index : index + 1])
+        if needs_claim or not chunk.is_leased(index):
+            return False
+        chunk.reserved.discard(index)
+        return True
 
     async def ack(self) -> None:
         """Acknowledge the event so that it is not delivered to this group again.

@@ -51,7 +51,7 @@ class Renewal:
     partition: int
     attempt: int
     lease_s: float
-    #: Whether the application has the events.
+    #: Whether the application has started the events.
     started: bool
     requested_s: float
     #: The indices of the events in each chunk.
@@ -118,9 +118,10 @@ class Leases:
                 lease.since_s = renewal.requested_s
                 if renewal.started:
                     lease.reported.update(indices)
-                    self.extend(chunk, now_s + renewal.lease_s)
-                else:
+                elif indices[-1] >= chunk.handed or not chunk.reserved:
                     lease.buffered_until_s = renewal.requested_s + renewal.lease_s
+                if renewal.started or chunk.reserved:
+                    self.extend(chunk, now_s + renewal.lease_s)
 
     def hand_out(self, chunk: Chunk, now_s: float) -> None:
         """Record that the application took buffered events, which keep their ack deadline."""
@@ -154,6 +155,6 @@ class Leases:
                 left_s = max(left_s, lease.taken_s + chunk.lease_s - now_s, 0.0)
             elif left_s <= 0:
                 continue
-            yield index, min(chunk.lease_s, left_s), True
+            yield index, min(chunk.lease_s, left_s), index not in chunk.reserved
         for index in range(chunk.handed, chunk.end):
             yield index, chunk.lease_s, False

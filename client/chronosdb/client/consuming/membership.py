@@ -189,10 +189,7 @@ class Membership:
 
         Otherwise raise LeaseLost, because the event will be redelivered.
         """
-        alive = any(
-            subscription.attachment is attachment for subscription in self._subscriptions.values()
-        )
-        if not alive or attachment.connection.lost.is_set():
+        if not attachment.is_live:
             raise LeaseLost(
                 "the connection that delivered this event has closed; the event will be redelivered"
             )

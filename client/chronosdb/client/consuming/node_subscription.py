@@ -70,6 +70,7 @@ class NodeSubscription:
         if self.attachment is None:
             return
         self.attachment.connection.unbind(self._number)
+        self.attachment.detached = True
         self.attachment = None
         self._inbox.drop(self.account)
         if self.confirmed:

@@ -25,7 +25,7 @@ from chronosdb.client.consuming.outcomes import Verdict
 from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
-from chronosdb.client.transaction import TransactionBlock
+from chronosdb.client.transaction import EffectList, TransactionBlock
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
 from chronosdb.wire.event import Duration
@@ -40,6 +40,8 @@ _PAUSE_EVERY_S: Final = 0.05
 _PAUSE_S: Final = 0.001
 #: How long a claim may outlast the timeout of `receive`. Otherwise short polls would never succeed.
 _CLAIM_GRACE_S: Final = 1.0
+#: How long a reserved event waits for its claim, before it is returned to the group.
+_RESERVED_CLAIM_S: Final = 10.0
 _ABORTED: Final = "the transaction or `with` block of the event was cancelled or failed"
 
 
@@ -81,13 +83,20 @@ class Subscription:
         return Delivery(taken[0].chunk, taken[0].start, self) if taken else None
 
     async def poll(
-        self, max_events: int = 500, *, on_ready: Callable[[], object] | None = None
+        self,
+        max_events: int = 500,
+        *,
+        on_ready: Callable[[], object] | None = None,
+        reserve: bool = False,
     ) -> DeliveryBatch:
         """Return up to `max_events` deliveries that have already arrived, possibly none.
 
         This serves an event loop of another kind. After a batch of fewer than `max_events`,
         `on_ready` is called once, when there may be more or the subscription closes. It runs on the
         client's event loop, so it should only wake the caller.
+
+        With `reserve`, the events are only prefetched: their leases are renewed up to `max_runtime`,
+        and a crash uses none of their attempts. Call `Delivery.start` before working on each.
         """
         limit = check_count("max_events", max_events, 1, MAX_CREDITS)
         inbox, now_s = self._inbox, anyio.current_time()
@@ -95,7 +104,11 @@ class Subscription:
             self.interruptions.resume()
         inbox.check()
         granted = taken = [] if inbox.closed else self._take(limit, now_s)
-        if any(part.chunk.suspicion for part in taken):
+        if reserve:
+            for chunk, start, stop in taken:
+                chunk.reserved.update(range(start, stop))
+                chunk.running.update(range(start, stop))
+        elif any(part.chunk.suspicion for part in taken):
             granted = await self._claim(taken, now_s + _CLAIM_GRACE_S)
         batch = DeliveryBatch(self, granted)
         if len(batch) < limit:
@@ -178,6 +191,27 @@ class Subscription:
             return []
         finally:
             self._membership.return_credits()
+
+    async def claim(self, event: Slice) -> bool:
+        """Ask the node whether a reserved suspect may start; see `Delivery.start`."""
+        event.chunk.reserved.discard(event.start)
+        return bool(await self._claim([event], anyio.current_time() + _RESERVED_CLAIM_S))
+
+    async def ack_if_leased(self, event: Slice) -> bool:
+        """Acknowledge an event unless its lease has ended; see `Delivery.start`."""
+        try:
+            await self._transactor.sender.commit((event,), EffectList())
+        except ChronosError as error:
+            if not error.retryable:
+                self.release(event, "released")
+                if isinstance(error, LeaseLost):
+                    return False
+                raise
+            # The ack may have been committed, and then nobody else would start the event.
+            logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
+            self.ack_soon(event)
+        self._settle((event,))
+        return True
 
     async def ack(self, slices: Sequence[Slice]) -> None:
         """Acknowledge events and wait until the ack is durable; see `Delivery.ack`."""

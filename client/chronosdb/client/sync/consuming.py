@@ -100,6 +100,11 @@ class SyncDelivery:
         """Decode the payload as JSON; raise ValueError if it is not JSON."""
         return self._delivery.json()
 
+    def start(self, *, ack: bool = False) -> bool:
+        """Begin the work on a reserved event, and return whether to go on; see `Delivery.start`."""
+        started = not ack and self._delivery._start_locally()  # noqa: SLF001 - not public
+        return started or self._bridge.call(partial(self._delivery.start, ack=ack))
+
     def ack(self) -> None:
         """Acknowledge the event and wait until the ack is durable; see `Delivery.ack`."""
         self._bridge.call(self._delivery.ack)
@@ -230,11 +235,15 @@ class SyncSubscription:
         return None if delivery is None else SyncDelivery(self._bridge, delivery)
 
     def poll(
-        self, max_events: int = 500, *, on_ready: Callable[[], object] | None = None
+        self,
+        max_events: int = 500,
+        *,
+        on_ready: Callable[[], object] | None = None,
+        reserve: bool = False,
     ) -> SyncBatch:
         """Return the deliveries that have already arrived; see `Subscription.poll`."""
-        batch = self._bridge.call(partial(self._subscription.poll, max_events, on_ready=on_ready))
-        return SyncBatch(self._bridge, batch)
+        poll = partial(self._subscription.poll, max_events, on_ready=on_ready, reserve=reserve)
+        return SyncBatch(self._bridge, self._bridge.call(poll))
 
     def ack_nowait(self, events: Iterable[SyncDelivery]) -> None:
         """Acknowledge several events, for the cost of one `SyncDelivery.ack_nowait`."""

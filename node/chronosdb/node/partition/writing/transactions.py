@@ -139,6 +139,8 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         super().__init__(here, record_bytes, outcome)
         self._transaction = transaction
         self._reads: Reads = {}
+        # Without effects it is an ack, which a full disk must take: it is what frees space.
+        self.sheddable = bool(transaction.effects)
         effects = {} if isinstance(transaction.effects, ChronosError) else transaction.effects
         self._local = effects.get(here)
         self._remote = [
