@@ -7,7 +7,7 @@ import random
 import sqlite3
 import time
 from collections import defaultdict
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 
 import psycopg
@@ -16,12 +16,13 @@ import sqlalchemy
 import trio
 from sqlalchemy.orm import Session
 
-from chronosdb.client import AuthError, InvalidArgument, sync
+from chronosdb.client import AuthError, InvalidArgument, Timeout, sync
 from chronosdb.client.cli.app import run
 from chronosdb.contrib import outbox
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay, _is_refusal
 from chronosdb.contrib.outbox.table import Table
+from tests.contrib.celery_support import until
 from tests.contrib.conftest import running_node
 from tests.process.harness import NodeProcess, free_port, http_get, now_ms
 from tests.process.programs import Program
@@ -114,6 +115,76 @@ def test_an_event_keeps_every_field_and_a_repeat_is_a_duplicate(db, dsn, table, 
     assert before <= event.schedule_ts - 3 * 86_400_000 < after
     assert event.expires_ts == event.schedule_ts + 60_000
     assert list(db.dlq.list(name)) == []
+
+
+def test_retrying_parked_rows_does_not_undo_later_ones(db, dsn, table, name):
+    topic = f"{name}-late"
+    with committed(dsn) as sql:
+        for message_id in ("cancelled", "replaced", "moved", "other key"):
+            outbox.publish(sql, topic, "old", message_id=message_id, key="a", after="1d")
+    drain(db, table)
+    db.create_topic(topic)
+    with committed(dsn) as sql:
+        outbox.cancel(sql, topic, "cancelled")
+        outbox.cancel(sql, topic, "other key", key="b")
+        outbox.publish(sql, topic, "new", message_id="replaced", key="a", after="2d", replace=True)
+        outbox.reschedule(sql, topic, "moved", at="2090-01-01T00:00Z")
+    drain(db, table)
+    assert [(one.verb, one.message_id) for one in table.parked(9)] == [
+        ("publish", "moved"),
+        ("publish", "other key"),
+        ("reschedule", "moved"),
+    ]
+    assert table.retry() == 3
+    drain(db, table)
+    until(lambda: db.count_pending(topic) == 3)
+    assert [(one.message_id, one.payload) for one in db.pending(topic)] == [
+        ("other key", b"old"),
+        ("replaced", b"new"),
+        ("moved", b"old"),
+    ]
+
+
+def test_retry_leaves_a_row_that_the_stamped_batch_cancels(db, dsn, table, name):
+    topic = f"{name}-late"
+    with committed(dsn) as sql:
+        outbox.publish(sql, topic, "old", message_id="a", after="1d")
+    drain(db, table)
+    db.create_topic(topic)
+    with committed(dsn) as sql:
+        outbox.cancel(sql, topic, "a")
+    table.stamp(f"batch-{name}", 10)
+    assert table.retry() == 0
+    drain(db, table)
+    assert (table.backlog(), db.count_pending(topic)) == ((0, 0, 0), 0)
+
+
+@pytest.mark.parametrize("dsn", ["sqlite", soak("postgresql")], indirect=True)
+def test_a_full_topic_holds_up_only_its_own_rows(server, db, dsn, table, name):
+    db.create_topic(full := f"{name}-full", max_pending=1)
+    db.publish(full, b"", message_id="first", after="1d")
+    filler = {"payload": b"x" * 3_000_000, "after": "1d"}
+    for _ in range(3):  # The effects that wait for the topic reach their limit.
+        with db.transaction() as tx:
+            tx.publish(full, **filler)
+            tx.publish(full, **filler)
+    with committed(dsn) as sql:
+        outbox.publish(sql, full, "held")
+        outbox.publish(sql, name, "free")
+    with sync.connect(server, timeout=1) as impatient:
+        relay = Relay(impatient, None)
+
+        def has_relayed(count):
+            with suppress(Timeout):
+                relay.step(table)
+            return relay.relayed == count
+
+        until(lambda: has_relayed(1))
+        assert (payloads(db, name, 1), table.backlog()[:2]) == (["free"], (1, 0))
+        db.update_topic(full, max_pending=100)
+        relay._now_ms = lambda: now_ms() + 60_000
+        until(lambda: has_relayed(2))
+    assert payloads(db, full, 8)[-1] == "held"
 
 
 def test_cancels_and_reschedules_follow_their_publishes(db, dsn, table, name):

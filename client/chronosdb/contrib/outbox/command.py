@@ -14,7 +14,7 @@ import click
 from chronosdb.client import sync
 from chronosdb.client.cli import App, Group, pass_app
 from chronosdb.contrib.outbox.dsn import SqlError, open_table
-from chronosdb.contrib.outbox.relay import POLL_S, Relay, log
+from chronosdb.contrib.outbox.relay import POLL_S, PROBE_TIMEOUT_S, Relay, log
 from chronosdb.contrib.outbox.table import Parked, Table
 
 _PARKED_SHOWN: Final = 100
@@ -67,7 +67,8 @@ def run(app: App, dsn: str, poll_ms: int, http: str | None) -> None:
         pass
     credentials = app.credentials.connect_arguments()
     with sync.connect(app.server, timeout=app.timeout_s, **credentials) as db:
-        relay = Relay(db, partial(open_table, dsn))
+        probe = sync.connect(app.server, timeout=PROBE_TIMEOUT_S, lazy=True, **credentials)
+        relay = Relay(db, partial(open_table, dsn), probe=probe)
         if http is not None:
             _serve(http, relay, dsn)
         for number in (signal.SIGTERM, signal.SIGINT):

@@ -14,8 +14,19 @@ from contextlib import AbstractContextManager, suppress
 from queue import Empty, SimpleQueue
 from typing import Final
 
-from chronosdb.client import AuthError, ChronosError, InvalidArgument, NotFound, Seams, Transaction
+from chronosdb.client import (
+    AuthError,
+    ChronosError,
+    Event,
+    InvalidArgument,
+    NotFound,
+    Overloaded,
+    Seams,
+    Transaction,
+)
 from chronosdb.client.sync import SyncClient
+from chronosdb.contrib.outbox.creation import create_topic, without_header
+from chronosdb.contrib.outbox.ordering import order
 from chronosdb.contrib.outbox.table import Row, Table
 
 #: It has no NullHandler, so that failures reach stderr even if logging is not configured.
@@ -24,6 +35,9 @@ log: Final = logging.getLogger("chronosdb.outbox")
 POLL_S: Final = 0.1
 _BATCH_ROWS: Final = 1000
 _RETRY_MAX_S: Final = 5.0
+#: How long the rows for a full topic wait before the next try, and the client's timeout for that.
+_HOLD_MS: Final = 5000
+PROBE_TIMEOUT_S: Final = 0.25
 
 
 class Relay:
@@ -33,6 +47,8 @@ class Relay:
         db: The client. Every relay of a table must be the same user, because ids are per user.
         open_table: Opens a connection in autocommit mode; called again after an error.
         prepare: Called with each topic of a batch before it is sent.
+        probe: A client of the same user with `PROBE_TIMEOUT_S`, so that trying a full topic again
+            does not hold up the others for the timeout of `db`.
     """
 
     def __init__(
@@ -40,8 +56,15 @@ class Relay:
         db: SyncClient,
         open_table: Callable[[], AbstractContextManager[Table]],
         prepare: Callable[[str], None] = lambda _topic: None,
+        probe: SyncClient | None = None,
     ) -> None:
         self._db = db
+        self._probe = probe or db
+        #: By topic that was full: when to try it again, in epoch ms.
+        self._held_until_ms: dict[str, int] = {}
+        #: The topics that rows have asked for, and that exist.
+        self._created: set[str] = set()
+        self._now_ms = Seams().now_ms
         self._open_table = open_table
         self._prepare = prepare
         #: Halved by each refusal until the bad row is alone, and doubled by each success.
@@ -76,39 +99,87 @@ class Relay:
 
     def step(self, table: Table) -> bool:
         """Send the stamped batch and stamp the next. Return False if there was nothing to do."""
-        if not table.has_work():
+        if not table.has_work(self._held()):
             return False
         with table.turn() as mine:
             if mine:
                 if rows := table.stamped():
                     self._settle(table, rows)
-                table.stamp(f"outbox-{Seams().random_bytes(16).hex()}", self._limit)
+                table.stamp(f"outbox-{Seams().random_bytes(16).hex()}", self._limit, self._held())
             return mine
 
-    def _settle(self, table: Table, rows: Sequence[Row]) -> None:
-        batch = rows[0].batch
+    def _held(self) -> list[str]:
+        now_ms = self._now_ms()
+        # The upper bound ends a hold when the clock is set back.
+        return [one for one, ms in self._held_until_ms.items() if now_ms < ms <= now_ms + _HOLD_MS]
+
+    def _settle(self, table: Table, stamped: Sequence[Row]) -> None:
+        batch = stamped[0].batch
+        behind, obsolete = order(stamped, table.parked_before(stamped[-1].id))
+        for row_id, earlier_id in behind.items():
+            table.park(
+                row_id, f"it follows the parked row {earlier_id}, which is for the same event"
+            )
+            log.warning("outbox row %d is parked behind row %d", row_id, earlier_id)
+        rows = [row for row in stamped if row.id not in behind]
         try:
             self._send(batch, rows)
         except ChronosError as error:
-            if not _is_refusal(error):
-                raise
-            self._limit = max(1, len(rows) // 2)
-            if len(rows) > 1:
-                table.unstamp(batch)
-            else:
-                table.unstamp(batch, error.message.replace("\0", "\N{REPLACEMENT CHARACTER}"))
-                log.warning("outbox row %d is parked: %r", rows[0].id, error.message)
+            self._refused(table, rows, error)
+            return
+        for one in obsolete:
+            table.discard(one.id)
+            log.warning(
+                "parked outbox row %d is deleted: its event was cancelled or replaced", one.id
+            )
+        table.delete(batch)
+        self.relayed += len(rows)
+        self._limit = min(2 * self._limit, _BATCH_ROWS)
+
+    def _refused(self, table: Table, rows: Sequence[Row], error: ChronosError) -> None:
+        """Hold a full topic, halve the batch, or park its only row. Raise any other error."""
+        batch = rows[0].batch
+        if (topic := _full_topic(error)) is not None:
+            if topic not in self._held_until_ms:
+                log.warning("the outbox rows for topic %r wait: %r", topic, error.message)
+            self._held_until_ms[topic] = self._now_ms() + _HOLD_MS
+            table.unstamp(batch)
+        elif not _is_refusal(error):
+            raise error
+        elif isinstance(error, NotFound) and self._created & {row.topic for row in rows}:
+            self._created.clear()  # Somebody may have deleted one. The batch is sent again.
+        elif len(rows) > 1:
+            self._limit = len(rows) // 2
+            table.unstamp(batch)
         else:
-            table.delete(batch)
-            self.relayed += len(rows)
-            self._limit = min(2 * self._limit, _BATCH_ROWS)
+            self._limit = 1
+            table.unstamp(batch, error.message.replace("\0", "\N{REPLACEMENT CHARACTER}"))
+            log.warning("outbox row %d is parked: %r", rows[0].id, error.message)
 
     def _send(self, batch: str, rows: Sequence[Row]) -> None:
-        for topic in {row.topic for row in rows}:
+        topics = {row.topic for row in rows}
+        for topic in topics:
             self._prepare(topic)
-        with self._db.transaction(id=batch) as tx:
+        is_probe = not topics.isdisjoint(self._held_until_ms)
+        try:
+            self._commit(self._probe if is_probe else self._db, batch, rows)
+        except ChronosError as error:
+            if not (is_probe and error.retryable) or _full_topic(error) is not None:
+                raise
+            self._commit(self._db, batch, rows)
+        for topic in topics:
+            self._held_until_ms.pop(topic, None)
+
+    def _commit(self, db: SyncClient, batch: str, rows: Sequence[Row]) -> None:
+        asked = set()
+        with db.transaction(id=batch) as tx:
             for row in rows:
-                _add(tx, row)
+                event = row.event()
+                is_known = row.topic in self._created or row.topic in asked
+                if not is_known and create_topic(self._db, row.topic, event):
+                    asked.add(row.topic)
+                _add(tx, row, without_header(event))
+        self._created |= asked
 
     def _wait(self, seconds: float) -> bool:
         """Wait, and return whether the relay was told to stop."""
@@ -118,8 +189,7 @@ class Relay:
         return False
 
 
-def _add(tx: Transaction, row: Row) -> None:
-    event = row.event()
+def _add(tx: Transaction, row: Row, event: Event) -> None:
     match row.verb:
         case "publish" | "replace":
             tx.publish_many(row.topic, [event], replace=row.verb == "replace")
@@ -129,6 +199,11 @@ def _add(tx: Transaction, row: Row) -> None:
             tx.reschedule(row.topic, row.message_id, at=event.schedule_ts, key=event.key)
         case _:
             raise InvalidArgument(f"the row is malformed: unknown verb {row.verb[:40]!r}")
+
+
+def _full_topic(error: ChronosError) -> str | None:
+    """Return the topic whose backlog made the node refuse a batch, if that is what happened."""
+    return error.details.get("topic") if isinstance(error, Overloaded) else None
 
 
 def _is_refusal(error: ChronosError) -> bool:

@@ -6,7 +6,7 @@ been committed in ChronosDB, or *parked* with an error if ChronosDB refuses it.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any, Final, Literal, NamedTuple, TypeAlias
 
@@ -51,10 +51,13 @@ _STAMP: Final = """
         SELECT id FROM (
             SELECT id, SUM(size) OVER (ORDER BY id) - size AS earlier FROM (
                 SELECT id, COALESCE(LENGTH(key), 0) + LENGTH(meta) + LENGTH(payload) AS size
-                FROM chronos_outbox WHERE error IS NULL ORDER BY id LIMIT ?
+                FROM chronos_outbox WHERE error IS NULL{others} ORDER BY id LIMIT ?
             ) AS oldest
         ) AS summed WHERE earlier < ?
     )"""
+_HAS_STAMPED: Final = (
+    "(topic, message_id) IN (SELECT topic, message_id FROM chronos_outbox WHERE batch IS NOT NULL)"
+)
 #: A batch ends with the row that crosses this size, so the largest event still fits a transaction.
 _BATCH_BYTES: Final = 1024 * 1024
 #: The first key of the advisory lock. The second is the table's oid, which differs by schema.
@@ -70,6 +73,10 @@ def _plain(value: object) -> object:
         return str.__str__(value)
     kinds: tuple[Any, ...] = (bytes, int, float)
     return next(kind(value) for kind in kinds if isinstance(value, kind))
+
+
+def _other_topics(held: Collection[str]) -> str:
+    return f" AND topic NOT IN ({', '.join('?' * len(held))})" if held else ""
 
 
 _encode_meta = msgspec.msgpack.Encoder(enc_hook=_plain).encode
@@ -104,6 +111,16 @@ class Row(NamedTuple):
             )
         except (msgspec.MsgspecError, TypeError, UnicodeDecodeError, RecursionError) as error:
             raise InvalidArgument(f"the row is malformed: {error}") from None
+
+
+class Earlier(NamedTuple):
+    """A parked row that a stamped one may have to follow."""
+
+    id: int
+    verb: str
+    topic: str
+    message_id: str
+    key: bytes | None
 
 
 class Parked(NamedTuple):
@@ -167,15 +184,17 @@ class Table:
 
     # ---- the relay, on a connection in autocommit mode -----------------------------------------
 
-    def has_work(self) -> bool:
-        """Return whether a row is waiting or stamped."""
-        return bool(
-            self._sql("SELECT id FROM chronos_outbox WHERE error IS NULL ORDER BY id LIMIT 1")
+    def has_work(self, held: Collection[str] = ()) -> bool:
+        """Return whether a row is stamped, or waits for a topic that is not `held`."""
+        waiting = f"error IS NULL{_other_topics(held)}"
+        return any(
+            self._sql(f"SELECT id FROM chronos_outbox WHERE {where} ORDER BY id LIMIT 1", *values)  # noqa: S608
+            for where, values in [(waiting, held)] + [("batch IS NOT NULL", ())] * bool(held)
         )
 
     @contextmanager
-    def turn(self) -> Iterator[bool]:
-        """Run a block as the only relay. Yield False if another one is in its turn.
+    def turn(self, *, wait: bool = False) -> Iterator[bool]:
+        """Run a block as the only relay. If another one is in its turn, `wait` or yield False.
 
         On PostgreSQL the block is a transaction. Its lock ends with it, which suits connection
         poolers. SQLite's only lock would stop the application's writes, so it is not taken.
@@ -186,20 +205,24 @@ class Table:
         self._sql("BEGIN ISOLATION LEVEL READ COMMITTED")
         try:
             # The timeout frees the lock of a relay that is frozen, or whose host is down.
+            lock = "pg_advisory_xact_lock" if wait else "pg_try_advisory_xact_lock"
             [(_, locked)] = self._sql(
                 "SELECT set_config('idle_in_transaction_session_timeout', '60s', true),"
-                f" pg_try_advisory_xact_lock({_LOCK}, 'chronos_outbox'::regclass::oid::int)"
+                f" {lock}({_LOCK}, 'chronos_outbox'::regclass::oid::int)"
             )
-            yield locked
+            yield wait or locked
         except BaseException:
             with suppress(Exception):  # The connection may be gone.
                 self._sql("ROLLBACK")
             raise
         self._sql("COMMIT")
 
-    def stamp(self, batch: str, limit: int) -> None:
-        """Give up to `limit` of the oldest rows a batch id, unless some rows have one."""
-        self._sql(_STAMP, batch, limit, _BATCH_BYTES)
+    def stamp(self, batch: str, limit: int, held: Collection[str] = ()) -> None:
+        """Give up to `limit` of the oldest rows a batch id, unless some rows have one.
+
+        The rows for the `held` topics are left to wait.
+        """
+        self._sql(_STAMP.format(others=_other_topics(held)), batch, *held, limit, _BATCH_BYTES)
 
     def stamped(self) -> list[Row]:
         """Return the rows of the stamped batch, oldest first."""
@@ -208,6 +231,23 @@ class Table:
             " expires_ms FROM chronos_outbox WHERE batch IS NOT NULL ORDER BY id"
         )
         return [Row(*row) for row in rows]
+
+    def parked_before(self, row_id: int) -> list[Earlier]:
+        """Return the parked rows below an id that have a stamped row's topic and message id."""
+        rows = self._sql(
+            "SELECT id, verb, topic, message_id, key FROM chronos_outbox"  # noqa: S608
+            f" WHERE id < ? AND error IS NOT NULL AND {_HAS_STAMPED} ORDER BY id",
+            row_id,
+        )
+        return [Earlier(*row) for row in rows]
+
+    def park(self, row_id: int, error: str) -> None:
+        """Take one row out of its batch, and park it."""
+        self._sql("UPDATE chronos_outbox SET batch = NULL, error = ? WHERE id = ?", error, row_id)
+
+    def discard(self, row_id: int) -> None:
+        """Delete one row."""
+        self._sql("DELETE FROM chronos_outbox WHERE id = ?", row_id)
 
     def delete(self, batch: str) -> None:
         """Delete the rows of a batch."""
@@ -238,7 +278,14 @@ class Table:
         return [Parked(*row) for row in rows]
 
     def retry(self) -> int:
-        """Let all parked rows wait again, and return their number."""
-        parked = self.backlog().parked
-        self._sql("UPDATE chronos_outbox SET error = NULL WHERE error IS NOT NULL")
-        return parked
+        """Let the parked rows wait again, and return their number.
+
+        Those for an event that the stamped batch has a row for stay: the relay puts them in order.
+        """
+        with self.turn(wait=True):
+            parked = self.backlog().parked
+            self._sql(
+                "UPDATE chronos_outbox SET error = NULL"  # noqa: S608
+                f" WHERE error IS NOT NULL AND NOT {_HAS_STAMPED}"
+            )
+            return max(0, parked - self.backlog().parked)

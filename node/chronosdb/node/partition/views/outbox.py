@@ -92,7 +92,8 @@ class Outbox(View):
         if nbytes >= _TARGET_BYTES or (nbytes >= _SMALL_BYTES and self.nbytes >= _TOTAL_BYTES):
             raise Overloaded(
                 f"{nbytes} bytes of earlier transactions still wait for partition {target.partition}"
-                f" of topic {target.topic!r}; nothing was committed: try again when it has caught up"
+                f" of topic {target.topic!r}; nothing was committed: try again when it has caught up",
+                details={"topic": target.topic},
             )
 
     def apply(self, record: Record) -> None:
