@@ -44,6 +44,18 @@ def misbehave(how):
     return object() if how == "object" else "x" * 5_000_000
 
 
+@task(takes_context=True)
+def flaky(context, failures):
+    if context.attempt <= failures:
+        raise KeyError(context.attempt)
+    return context.attempt
+
+
+@task(takes_context=True)
+def tick(context, folder):
+    Path(folder, context.task_result.id).touch()
+
+
 @task
 def hold(folder):
     """Count the runs in the file "runs", and wait for the file "go"."""

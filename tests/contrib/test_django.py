@@ -20,6 +20,7 @@ from django.test import override_settings
 from django.utils import timezone
 
 from chronosdb.client import ConnectionLost, sync
+from tests.contrib.conftest import running_node
 from tests.contrib.django_site import FRAMEWORK, backend, settings_of, write_site
 from tests.process.harness import NodeProcess, free_port
 from tests.process.programs import Program
@@ -389,3 +390,107 @@ def test_a_bad_flag_is_explained(words, text):
 def test_a_bad_option_is_explained(options, text):
     with pytest.raises(ImproperlyConfigured, match=text):
         import_module("chronosdb.contrib.django").ChronosBackend("default", {"OPTIONS": options})
+
+
+def test_a_task_is_retried_with_backoff_up_to_max_attempts(jobs, bare):
+    with bare.configured(max_attempts=3, backoff=0.2) as site, site.worker() as worker:
+        healed, failed = jobs.flaky.enqueue(2), jobs.flaky.enqueue(3)
+        assert (finished(healed).return_value, len(healed.errors)) == (3, 2)
+        assert (finished(failed).status, failed.attempts, len(failed.errors)) == ("FAILED", 3, 3)
+        assert (healed.last_attempted_at - healed.started_at).total_seconds() >= 0.8 * (0.2 + 0.4)
+        until(lambda: f"signal finished {failed.id}" in worker.output)
+        assert worker.output.count(f"signal finished {failed.id}") == 1
+
+
+def test_recurring_tasks_follow_the_settings(jobs, bare, db, tmp_path):
+    (folder := tmp_path / "ticks").mkdir()
+    entry = {"task": "tests.contrib.django_jobs.tick", "args": [str(folder)]}
+    schedules = {"often": {**entry, "every": 1}, "nightly": {**entry, "cron": "0 3 29 2 *"}}
+    recurring = import_module("chronosdb.contrib.django.recurring")
+
+    def stored():
+        return {one.name: one for one in db.schedules.list() if one.name.startswith(bare.prefix)}
+
+    with bare.configured(schedules=schedules) as site, site.worker("--queue-name", "*"):
+        until(lambda: len(list(folder.iterdir())) >= 2)
+        result = finished(jobs.tick.get_result(next(folder.iterdir()).name))
+        assert result.status == "SUCCESSFUL"
+        assert result.enqueued_at <= result.started_at
+        before = stored()[f"{site.prefix}.nightly"]
+    db.schedules.put(f"{bare.prefix}.own", f"{bare.prefix}.default", b"", cron="@yearly")
+    with bare.configured(schedules={"nightly": schedules["nightly"]}) as site:
+        recurring.synchronize(site.backend)
+    assert list(stored()) == [f"{site.prefix}.nightly", f"{site.prefix}.own"]
+    assert (stored()[before.name], before.tz) == (before, settings.TIME_ZONE)
+
+
+@pytest.mark.parametrize(
+    ("entry", "text"),
+    [
+        ({"every": 5}, "dotted path"),
+        ({"task": "tests.contrib.django_jobs.echo"}, "either 'cron' or 'every'"),
+        ({"task": "tests.contrib.django_jobs.echo", "every": 5, "arg": 1}, "'arg' is unknown"),
+        ({"task": "tests.contrib.django_jobs.not_a_task", "every": 5}, "not a task"),
+        ({"task": "tests.contrib.django_jobs.echo", "every": 5, "queue_name": "x"}, "Queue 'x'"),
+    ],
+)
+def test_a_bad_schedule_fails_the_check(bare, entry, text):
+    with bare.configured(schedules={"bad": entry}) as site:
+        [error] = site.backend.check()
+    assert error.id == "chronosdb.E002"
+    assert "['schedules']['bad']" in error.msg
+    assert text in error.msg
+
+
+def test_a_star_stands_for_all_queues_even_if_the_setting_lists_none(jobs, site):
+    command = import_module("chronosdb.contrib.django.management.commands.chronos_worker")
+    assert command._queues(site.backend, ["*"]) == ["default", "mail: é"]
+    site.backend.queues = set()
+    jobs.echo.using(queue_name="a.high é", priority=1).enqueue()
+    assert command._queues(site.backend, ["*"]) == ["a.high é", "default"]
+
+
+def test_a_relay_creates_the_topics_of_all_back_ends_that_share_its_table(jobs, bare, db):
+    command = import_module("chronosdb.contrib.django.management.commands.chronos_worker")
+    with bare.configured(outbox=True) as site:
+        mail = backend(site.server, f"{site.prefix}-mail", outbox=True)
+        with override_settings(TASKS={**settings.TASKS, "mail": mail}):
+            call_command("migrate", verbosity=0)
+            result = jobs.echo.using(backend="mail").enqueue()
+            with command._relaying(site.backend):
+                until(lambda: f"{site.prefix}-mail.default" in [one.name for one in db.topics()])
+                until(lambda: db.get(f"{site.prefix}-mail.default", result.id))
+            import_module(FRAMEWORK).task_backends["mail"].topics.db.close()
+
+
+def test_back_ends_that_share_a_table_but_not_a_server_are_warned_of(bare):
+    with bare.configured(outbox=True) as site:
+        other = backend("127.0.0.1:1", "other", outbox=True)
+        with override_settings(TASKS={**settings.TASKS, "other": other}):
+            assert [one.id for one in site.backend.check()] == ["chronosdb.W002"]
+
+
+def test_a_node_with_a_long_dedup_window_takes_the_topics(jobs, bare, tmp_path):
+    with running_node(tmp_path / "node", "--dedup-window", "30d", "--retention", "30d") as address:
+        bare.server = address
+        with bare.configured():
+            assert jobs.echo.get_result(jobs.echo.enqueue().id).status == "READY"
+
+
+def test_a_failed_tasks_span_is_an_error_and_names_the_task(jobs, site, db):
+    from opentelemetry.sdk.trace import TracerProvider  # noqa: PLC0415 - slow to import
+
+    import_module("chronosdb.contrib.otel")
+    runner = import_module("chronosdb.contrib.django.runner").Runner(site.backend, "test")
+    jobs.flaky.enqueue(1)
+    tracer = TracerProvider().get_tracer("test")
+    with (
+        db.consume(f"{site.prefix}.default", group="django", mode="shared") as events,
+        tracer.start_as_current_span("process") as span,
+    ):
+        runner.run_task(events.receive(20))
+    assert span.status.status_code.name == "ERROR"
+    assert dict(span.attributes) == {
+        "code.function.name": "tests.contrib.django_jobs.flaky",
+        "error.type": "KeyError",
+    }

@@ -34,10 +34,13 @@ def blocks(heading: str) -> list[str]:
 
 @pytest.mark.soak
 async def test_the_django_example_runs_with_tracing(server, tmp_path):
-    (settings, tasks, command), [tracing] = blocks("Django Tasks"), blocks("OpenTelemetry")
+    (settings, tasks, command, recurring), [tracing] = (
+        blocks("Django Tasks"),
+        blocks("OpenTelemetry"),
+    )
     write_site(tmp_path, {"INSTALLED_APPS": ["django_tasks"] * (FRAMEWORK == "django_tasks")})
     with (tmp_path / "settings.py").open("a") as file:
-        file.write(settings.replace(ADDRESS, server) + tracing + _SDK)
+        file.write(settings.replace(ADDRESS, server) + recurring + tracing + _SDK)
     (tmp_path / "shop.py").write_text(tasks.replace("django.tasks", FRAMEWORK))
     place = ["python", "manage.py", "shell", "-c", "import shop; shop.place(7)"]
     with (
@@ -48,10 +51,16 @@ async def test_the_django_example_runs_with_tracing(server, tmp_path):
         await worker.prints("path=shop.remind state=SUCCESSFUL")
         await worker.stop()
         async with connect(server) as db:
-            now, _ = [event async for event in db.replay("django.default")]
+            assert [one.name async for one in db.schedules.list()] == [
+                "django.nightly",
+                "django.often",
+            ]
+            now, _ = [
+                event async for event in db.replay("django.default") if "traceparent" in event.meta
+            ]
             result = await db.get("django_results", now.message_id)
             assert result.json()["return_value"] == "reminded of order 7"
-            assert await db.count_pending("django.default") == 1
+            assert await db.count_pending("django.default", start=now.schedule_ts + 10**9) == 1
         producer = now.meta["traceparent"].split("-")[2]
         assert producer in application.output
         assert producer in worker.output.partition('"name": "process django.default"')[2]

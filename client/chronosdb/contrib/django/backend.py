@@ -9,13 +9,14 @@ from typing import Any, Final
 
 from django.apps import apps
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 from django.db import connections, transaction
 from django.utils import timezone
 
 from chronosdb.client import NotFound, Story
 from chronosdb.contrib import outbox
-from chronosdb.contrib.django import records
-from chronosdb.contrib.django.config import Config
+from chronosdb.contrib.django import records, recurring
+from chronosdb.contrib.django.config import SCHEDULES, Config
 from chronosdb.contrib.django.frameworks import (
     FRAMEWORKS,
     ResultDoesNotExist,
@@ -45,6 +46,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         super().__init__(alias, params)
         self.task_class = project_framework().base.Task
         self.config = Config.of(alias, self.options)
+        self.schedules: Mapping[str, Any] = self.options.get(SCHEDULES, {})
         self.topics = shared_topics(self.config)
 
     def validate_task(self, task: Any) -> None:
@@ -65,6 +67,27 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
                 hint="Use the option 'on_commit' instead.",
                 id="chronosdb.E001",
             )
+        for other in self.sharing_outbox():
+            if (other.config.server, other.config.token) != (self.config.server, self.config.token):
+                yield checks.Warning(
+                    f"TASKS[{self.alias!r}] and TASKS[{other.alias!r}] share one outbox table, so"
+                    " either worker sends the tasks of both to its own server, as its own user.",
+                    hint="Give them the same 'server' and 'token', or each its own 'database'.",
+                    id="chronosdb.W002",
+                )
+        try:
+            recurring.declared(self)
+        except ImproperlyConfigured as error:
+            yield checks.Error(str(error), id="chronosdb.E002")
+
+    def sharing_outbox(self) -> list[ChronosBackend]:
+        """Return the back ends that use this one's outbox table, itself included."""
+        return [
+            other
+            for other in (project_framework().backends.all() if self.config.outbox else ())
+            if isinstance(other, ChronosBackend)
+            and other.config.outbox_database == self.config.database
+        ]
 
     def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
         """Store a task, or with the option `on_commit` or `outbox`, do so if SQL commits.
@@ -75,20 +98,8 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         """
         self.validate_task(task)
         framework, topic = framework_of(task), self.topics.of(task.queue_name, task.priority)
-        result = framework.base.TaskResult(
-            task=task,
-            id=new_result_id(topic),
-            status=framework.base.TaskResultStatus.READY,
-            enqueued_at=timezone.now(),
-            started_at=None,
-            last_attempted_at=None,
-            finished_at=None,
-            args=args,
-            kwargs=kwargs,
-            backend=self.alias,
-            errors=[],
-            worker_ids=[],
-        )
+        result = records.ready(task, new_result_id(topic), args, kwargs, self.alias)
+        records.update(result, enqueued_at=timezone.now())
         due = task.run_after
         if due is not None and timezone.is_naive(due):  # USE_TZ is off.
             due = timezone.make_aware(due, timezone.get_default_timezone())

@@ -9,10 +9,16 @@ import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
-from typing import Any, Self, get_type_hints
+from typing import Any, Final, Self, get_type_hints
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+
+#: The option that `recurring` reads. It is no field, because a `Config` is hashed.
+SCHEDULES: Final = "schedules"
+_ATTEMPTS_MAX: Final = 100
+#: A result, which counts the attempts, is kept for a week.
+_BACKOFF_MAX_S: Final = 86_400
 
 
 @dataclass(frozen=True, slots=True, repr=False)
@@ -29,11 +35,18 @@ class Config:
     outbox: bool
     #: The SQL database whose transactions `on_commit` and `outbox` follow.
     database: str
+    #: How often a task may raise, and the first and longest wait between two attempts, in seconds.
+    max_attempts: int
+    backoff: int | float
+    backoff_max: int | float
 
     @classmethod
     def of(cls, alias: str, options: Mapping[str, Any]) -> Self:
         """Check the options without connecting. Raises ImproperlyConfigured."""
-        where, names = f"TASKS[{alias!r}]['OPTIONS']", [one.name for one in fields(cls)]
+        where, names = (
+            f"TASKS[{alias!r}]['OPTIONS']",
+            [*(one.name for one in fields(cls)), SCHEDULES],
+        )
         if unknown := [name for name in options if name not in names]:
             raise ImproperlyConfigured(
                 f"{where} has the unknown option {unknown[0]!r}; use {', '.join(names)}"
@@ -48,8 +61,13 @@ class Config:
             "on_commit": False,
             "outbox": False,
             "database": "default",
+            "max_attempts": 1,
+            "backoff": 10.0,
+            "backoff_max": 3600.0,
         }
         values: dict[str, Any] = {**defaults, **options}
+        if not isinstance(values.pop(SCHEDULES, {}), Mapping):
+            raise ImproperlyConfigured(f"{where}: schedules must be a dict of entries by name")
         for name, kind in get_type_hints(cls).items():
             if not isinstance(values[name], kind):
                 expected = getattr(kind, "__name__", kind)
@@ -61,7 +79,19 @@ class Config:
             raise ImproperlyConfigured(f"{where}: choose on_commit or outbox, not both")
         if (config.on_commit or config.outbox) and config.database not in settings.DATABASES:
             raise ImproperlyConfigured(f"{where}: DATABASES has no {config.database!r}")
+        if not 1 <= config.max_attempts <= _ATTEMPTS_MAX:
+            raise ImproperlyConfigured(f"{where}: max_attempts must be from 1 to {_ATTEMPTS_MAX}")
+        if not (
+            0 <= config.backoff <= _BACKOFF_MAX_S and 0 <= config.backoff_max <= _BACKOFF_MAX_S
+        ):
+            raise ImproperlyConfigured(
+                f"{where}: backoff and backoff_max must be from 0 to {_BACKOFF_MAX_S} seconds"
+            )
         return config
+
+    def retry_delay_s(self, failures: int, unit: float) -> float:
+        """Return the wait after so many failures. `unit`, from 0 to 1, shortens it by up to a fifth."""
+        return float(min(self.backoff * 2 ** (failures - 1), self.backoff_max) * (1 - unit / 5))
 
     @property
     def outbox_database(self) -> str | None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import datetime as dt
 import json
 import traceback
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Any, Final
 
 from django.utils import timezone
@@ -15,7 +17,26 @@ from chronosdb.contrib.django.frameworks import framework_of
 #: This leaves room in a 4 MiB payload for a traceback and the ids of workers.
 _VALUES_BYTES_MAX: Final = 7 * 512 * 1024
 _TRACEBACK_CHARS_MAX: Final = 64 * 1024
+_EARLIER_CHARS_MAX: Final = 1024
 _TIMES: Final = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
+
+
+def ready(
+    task: Any, result_id: str, args: Sequence[Any], kwargs: Mapping[str, Any], backend: str
+) -> Any:
+    """Return the result of a task that has not been enqueued yet."""
+    base = framework_of(task).base
+    return base.TaskResult(
+        task=task,
+        id=result_id,
+        status=base.TaskResultStatus.READY,
+        args=args,
+        kwargs=kwargs,
+        backend=backend,
+        errors=[],
+        worker_ids=[],
+        **dict.fromkeys(_TIMES),
+    )
 
 
 def encode(result: Any) -> bytes:
@@ -36,7 +57,8 @@ def encode(result: Any) -> bytes:
     }
     text = json.dumps(record, ensure_ascii=False, default=dt.datetime.isoformat)
     payload = text.encode(errors="backslashreplace")  # JSON has the same escape for a surrogate.
-    if len(payload) > _VALUES_BYTES_MAX and result.status in {"READY", "SUCCESSFUL"}:
+    adds_values = result.status == "SUCCESSFUL" or not result.worker_ids
+    if len(payload) > _VALUES_BYTES_MAX and adds_values and result.status != "FAILED":
         raise ValueError(
             f"the arguments and return value of {task.module_path} take {len(payload):,} bytes,"
             f" but at most {_VALUES_BYTES_MAX:,} are allowed: store the data, and pass its id"
@@ -81,12 +103,15 @@ def update(result: Any, **fields: object) -> None:
 
 
 def fail(result: Any, error: BaseException) -> None:
-    """Mark a result as failed. A long traceback loses its middle."""
+    """Mark a result as failed. A long traceback loses its middle, and earlier ones their start."""
     text, half = "".join(traceback.format_exception(error)), _TRACEBACK_CHARS_MAX // 2
     if len(text) > _TRACEBACK_CHARS_MAX:
         text = f"{text[:half]}\n…\n{text[-half:]}"
     path = f"{type(error).__module__}.{type(error).__qualname__}"
     task_error = framework_of(result.task).base.TaskError
+    result.errors[:] = [
+        replace(one, traceback=one.traceback[-_EARLIER_CHARS_MAX:]) for one in result.errors
+    ]
     result.errors.append(task_error(exception_class_path=path, traceback=text))
     update(result, status="FAILED", finished_at=timezone.now(), _return_value=None)
 

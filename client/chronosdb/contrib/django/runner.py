@@ -2,20 +2,23 @@
 
 from __future__ import annotations
 
+import datetime as dt
 import logging
 from collections.abc import Iterator
 from concurrent.futures import Future
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, Final
 
 from django.db import close_old_connections, reset_queries
 from django.utils import timezone
 
-from chronosdb.client import ChronosError, Reject, RetryLater
+from chronosdb.client import ChronosError, LeaseLost, Reject, RetryLater, Seams
 from chronosdb.client.sync import SyncDelivery
-from chronosdb.contrib.django import records
+from chronosdb.contrib.django import records, spans
 from chronosdb.contrib.django.backend import ChronosBackend
 from chronosdb.contrib.django.frameworks import framework_of
+from chronosdb.contrib.django.recurring import DECLARED_BY
+from chronosdb.contrib.django.topics import occurrence_id
 
 _log: Final = logging.getLogger("chronosdb.worker")
 
@@ -24,7 +27,7 @@ _SAVE_ATTEMPTS: Final = 60
 
 
 class Runner:
-    """Runs the tasks of one back end. An exception fails a task; only a crash repeats it."""
+    """Runs the tasks of one back end. An exception uses one of a task's `max_attempts`."""
 
     def __init__(self, backend: ChronosBackend, worker_id: str) -> None:
         self._backend = backend
@@ -39,15 +42,21 @@ class Runner:
 
     def run_task(self, event: SyncDelivery) -> None:
         """Run the task of an event, unless it has finished before."""
-        with self._alone(event.message_id), _fresh_connections():
+        result_id = self._result_id(event)
+        with self._alone(result_id), _fresh_connections():
             try:
-                result = self._start(event)
+                result = self._start(event, result_id)
             except ChronosError as error:
                 if error.retryable:  # An outage is no fault of the task.
                     raise RetryLater(1, str(error), counts=False) from error
                 raise
             if result is not None:
                 self._run(result, event)
+
+    def _result_id(self, event: SyncDelivery) -> str:
+        if DECLARED_BY not in event.meta:
+            return event.message_id
+        return occurrence_id(event.message_id)
 
     @contextmanager
     def _alone(self, result_id: str) -> Iterator[None]:
@@ -61,16 +70,19 @@ class Runner:
             del self._running[result_id]
             mine.set_result(None)
 
-    def _start(self, event: SyncDelivery) -> Any:
+    def _start(self, event: SyncDelivery, result_id: str) -> Any:
         """Save and return the result as running, or return None if the task has finished."""
-        saved = self._topics.saved_result(event.message_id)
+        saved = self._topics.saved_result(result_id)
         try:
-            result = records.decode(saved or event.payload, event.message_id, self._backend.alias)
+            result = records.decode(saved or event.payload, result_id, self._backend.alias)
         except Exception as error:
             raise Reject(f"cannot load the task: {type(error).__name__}: {error}") from error
         if result.is_finished:
             return None
         now = timezone.now()
+        if result.enqueued_at is None:  # It is an occurrence of a schedule.
+            due = dt.datetime.fromtimestamp(event.schedule_ts / 1000, now.tzinfo)
+            records.update(result, enqueued_at=due)
         result.worker_ids.append(self._worker_id)
         records.update(
             result, status="RUNNING", started_at=result.started_at or now, last_attempted_at=now
@@ -81,6 +93,7 @@ class Runner:
     def _run(self, result: Any, event: SyncDelivery) -> None:
         task, framework, sender = result.task, framework_of(result.task), type(self._backend)
         context = [framework.base.TaskContext(task_result=result)] if task.takes_context else []
+        spans.describe(task.module_path)
         try:
             framework.signals.task_started.send(sender, task_result=result)
             # Copies, because the task may change its arguments, and the result keeps them.
@@ -92,20 +105,38 @@ class Runner:
             payload = records.encode(result)
         except BaseException as error:  # noqa: BLE001 - even SystemExit fails only this task
             records.fail(result, error)
-            self._finish(records.encode(result), event)
+            spans.describe(task.module_path, error)
+            if len(result.errors) < self._backend.config.max_attempts:
+                self._retry(result, event, error)
+                return
+            self._finish(result.id, records.encode(result), event)
             # Inside this block, because receivers read `sys.exc_info()`.
             framework.signals.task_finished.send_robust(sender, task_result=result)
         else:
-            self._finish(payload, event)
+            self._finish(result.id, payload, event)
             framework.signals.task_finished.send_robust(sender, task_result=result)
 
-    def _finish(self, payload: bytes, event: SyncDelivery) -> None:
+    def _retry(self, result: Any, event: SyncDelivery, error: BaseException) -> None:
+        """Save a failed attempt, and have the task delivered again after its backoff."""
+        failures, config = len(result.errors), self._backend.config
+        delay_s = config.retry_delay_s(failures, Seams().unit())
+        _log.warning(
+            "task %r (%s) failed in attempt %d of %d, and runs again in %.3g s",
+            *(result.id, result.task.module_path, failures, config.max_attempts, delay_s),
+            exc_info=error,
+        )
+        records.update(result, status="READY", finished_at=None)
+        self._save_patiently(result.id, records.encode(result))
+        # The result counts the attempts. The topic's `max_attempts` is left for crashes.
+        with suppress(LeaseLost):  # It is delivered again at once.
+            event.nack(delay_s, counts=False, error=error)
+
+    def _finish(self, result_id: str, payload: bytes, event: SyncDelivery) -> None:
         """Save the final result together with the ack.
 
         If that fails, as it does after a reconnect, save the result alone. The next delivery then
         finds it and runs nothing.
         """
-        result_id = event.message_id
         try:
             with event.transaction() as tx:
                 tx.publish(self._topics.results, payload, message_id=result_id, replace=True)

@@ -7,7 +7,9 @@ import zlib
 from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
+from hashlib import sha256
 from typing import Any, Final
+from urllib.parse import unquote
 
 from django.utils.crypto import get_random_string
 
@@ -17,8 +19,10 @@ from chronosdb.contrib.django.config import Config
 GROUP: Final = "django"
 #: The ends of a queue's topic names, by the sign of the priority, highest first.
 BANDS: Final = {1: ".high", 0: "", -1: ".low"}
-#: Nothing is deleted before the topic's dedup window ends, which is the lifetime of a result.
-_RETENTION: Final = "7d"
+#: The retention and the dedup window, which is the lifetime of a result. A node refuses a retention
+#: that is shorter than the window, so its own default cannot be used.
+_KEPT_MS: Final = 7 * 24 * 3_600_000
+_QUEUE: Final = re.compile(r"((?:[\w-]|\.[0-9a-f]{2})+)(?:\.high|\.low)?")
 _TAG_CHARS: Final = 8
 _RESULT_ID: Final = re.compile(r"[0-9a-f]{8}[0-9A-Za-z]{24}")
 
@@ -45,13 +49,19 @@ class Topics:
         names = names or [topic.name for topic in self.db.topics() if self._is_queue(topic.name)]
         return [name for name in names if result_id.startswith(_tag(name))]
 
+    def queues(self) -> set[str]:
+        """Return the queues that have topics."""
+        names = (topic.name for topic in self.db.topics() if self._is_queue(topic.name))
+        found = (_QUEUE.fullmatch(name, len(self._prefix) + 1) for name in names)
+        return {unquote(one[1].replace(".", "%")) for one in found if one}
+
     def create(self, topic: str) -> None:
         """Create a topic of this back end, unless this process has done so. Ignore any other."""
         if topic in self._created or not (topic == self.results or self._is_queue(topic)):
             return
         # An operator may have created it with other settings, and kept that right to themselves.
         with suppress(Conflict, AuthError):
-            self.db.create_topic(topic, retention=_RETENTION)
+            self.db.create_topic(topic, retention_ms=_KEPT_MS, dedup_window_ms=_KEPT_MS)
         if topic != self.results:
             with suppress(AuthError):  # Without a group, retention would not wait for a worker.
                 self.db.create_group(topic, GROUP)
@@ -91,6 +101,11 @@ def shared_topics(config: Config) -> Topics:
 def new_result_id(topic: str) -> str:
     """Return a random id that begins with a hash of its topic, so a look-up asks only that one."""
     return _tag(topic) + get_random_string(32 - _TAG_CHARS)
+
+
+def occurrence_id(message_id: str) -> str:
+    """Return the result id of a recurring task's event, whose own id names its schedule."""
+    return sha256(message_id.encode()).hexdigest()[:32]
 
 
 def is_result_id(text: object) -> bool:

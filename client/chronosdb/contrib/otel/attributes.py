@@ -16,6 +16,7 @@ GROUP: Final = "messaging.consumer.group.name"
 MESSAGE_ID: Final = "messaging.message.id"
 BATCH_SIZE: Final = "messaging.batch.message_count"
 ERROR_TYPE: Final = "error.type"
+FUNCTION: Final = "code.function.name"
 
 # The conventions have no names for these.
 DUE_MS: Final = "messaging.chronosdb.schedule_ts"

@@ -8,7 +8,7 @@ from typing import Final
 
 from opentelemetry import context, propagate, trace
 from opentelemetry.baggage.propagation import W3CBaggagePropagator
-from opentelemetry.trace import Link, Span, SpanKind, Tracer, TracerProvider
+from opentelemetry.trace import Link, Span, SpanKind, StatusCode, Tracer, TracerProvider
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from chronosdb.client import Job, Publication, add_publish_hook, add_worker_middleware
@@ -113,9 +113,22 @@ class _Tracing:
             try:
                 yield span
             except Exception as error:
-                name = f"{type(error).__module__}.{type(error).__qualname__}"
-                span.set_attribute(names.ERROR_TYPE, name.removeprefix("builtins."))
+                span.set_attribute(names.ERROR_TYPE, _type_name(error))
                 raise
+
+
+def describe_call(function: str, error: BaseException | None) -> None:
+    """Record in the current span which function a handler calls, and an error that it caught."""
+    span = trace.get_current_span()
+    span.set_attribute(names.FUNCTION, function)
+    if error is not None:
+        span.set_attribute(names.ERROR_TYPE, _type_name(error))
+        span.record_exception(error)
+        span.set_status(StatusCode.ERROR, f"{type(error).__name__}: {error}")
+
+
+def _type_name(error: BaseException) -> str:
+    return f"{type(error).__module__}.{type(error).__qualname__}".removeprefix("builtins.")
 
 
 def _current_headers() -> dict[str, str]:

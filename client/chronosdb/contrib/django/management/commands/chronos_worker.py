@@ -19,12 +19,13 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 from typing_extensions import override
 
-from chronosdb.client import ChronosError, Client, Worker, WorkerStuck, connect
+from chronosdb.client import ChronosError, Client, Worker, WorkerStuck, connect, sync
+from chronosdb.contrib.django import recurring
 from chronosdb.contrib.django.backend import ChronosBackend
 from chronosdb.contrib.django.frameworks import project_framework
 from chronosdb.contrib.django.runner import Runner
 from chronosdb.contrib.django.topics import BANDS, GROUP
-from chronosdb.contrib.outbox.relay import Relay
+from chronosdb.contrib.outbox.relay import PROBE_TIMEOUT_S, Relay
 from chronosdb.contrib.outbox.sql import adapt
 from chronosdb.contrib.outbox.table import Table
 
@@ -56,7 +57,7 @@ class Command(BaseCommand):
             "--queue-name",
             action="append",
             metavar="NAME[,NAME]",
-            help="The queues to serve. Default: all of the back end's QUEUES.",
+            help="The queues to serve, or '*' for all. Default: all of the back end's QUEUES.",
         )
         add("--concurrency", type=int, default=1, metavar="N", help="Threads. Default: 1.")
         add(
@@ -76,7 +77,6 @@ class Command(BaseCommand):
     @override
     def handle(self, *_args: Any, **options: Any) -> None:
         backend = _backend(options["backend"])
-        queues = _queues(backend, options["queue_name"])
         _configure_logging(options["verbosity"])
         worker_id = f"{platform.node()[:48]}:{os.getpid()}"
         self._runner = runner = Runner(backend, worker_id)
@@ -100,6 +100,8 @@ class Command(BaseCommand):
                 lifespan=lifespan,
                 concurrency=options["concurrency"],
             )
+            queues = _queues(backend, options["queue_name"])
+            recurring.synchronize(backend)
             topics.create(topics.results)
             topics.db.topic(topics.results)  # Fail now if it is missing, and not with each task.
             for band in BANDS:
@@ -109,7 +111,7 @@ class Command(BaseCommand):
             relays = backend.config.outbox and not options["no_relay"]
             with _relaying(backend) if relays else nullcontext():
                 anyio.run(_run, worker, backend)
-        except (ChronosError, WorkerStuck) as error:
+        except (ChronosError, ImproperlyConfigured, WorkerStuck) as error:
             raise CommandError(error) from error
 
 
@@ -137,11 +139,13 @@ def _backend(alias: str) -> ChronosBackend:
 def _queues(backend: ChronosBackend, given: list[str] | str | None) -> list[str]:
     lists = [given] if isinstance(given, str) else given or ()  # `call_command` passes a str.
     names = {name.strip() for text in lists for name in text.split(",")}
-    if backend.queues and (unknown := names - backend.queues):
+    if backend.queues and (unknown := names - backend.queues - {"*"}):
         raise CommandError(
             f"no queue {min(unknown)!r} in TASKS[{backend.alias!r}]['QUEUES'];"
             f" choose from {', '.join(sorted(backend.queues))}"
         )
+    if "*" in names:  # Without QUEUES, any name is allowed, so only the topics tell.
+        names = set(backend.queues) or (names | backend.topics.queues() | {"default"}) - {"*"}
     return sorted(names or backend.queues or {"default"})
 
 
@@ -196,7 +200,17 @@ def _relaying(backend: ChronosBackend) -> Iterator[None]:
     with open_table() as table:
         if not table.exists():
             raise CommandError("the outbox table is missing: run `manage.py migrate`")
-    relay = Relay(backend.topics.db, open_table, backend.topics.create)
+    config = backend.config
+    owners = [one.topics for one in backend.sharing_outbox() if one.config.server == config.server]
+
+    def prepare(topic: str) -> None:
+        for topics in owners:
+            topics.create(topic)
+
+    probe = sync.connect(
+        config.server, token=config.token, tls=config.tls, timeout=PROBE_TIMEOUT_S, lazy=True
+    )
+    relay = Relay(backend.topics.db, open_table, prepare, probe)
     with ThreadPoolExecutor(1, "chronosdb-outbox") as pool:
         pool.submit(relay.run)
         try:

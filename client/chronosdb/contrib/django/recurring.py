@@ -1,0 +1,83 @@
+"""Recurring tasks: the option `schedules`, as schedules of the cluster."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import TYPE_CHECKING, Any, Final
+
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from chronosdb.client import AuthError, InvalidArgument, NotFound
+from chronosdb.contrib.django import records
+from chronosdb.contrib.django.frameworks import framework_of
+
+if TYPE_CHECKING:
+    from chronosdb.contrib.django.backend import ChronosBackend
+
+#: The header that marks a schedule, and its events, as declared in the settings of a prefix.
+DECLARED_BY: Final = "django_schedule_of"
+#: The arguments of `Schedules.put` that an entry may have.
+_TIMING: Final = ("cron", "every", "tz", "catch_up", "jitter", "overlap", "expires_after")
+_KEYS: Final = ("task", "args", "kwargs", "queue_name", "priority", *_TIMING)
+
+
+def declared(backend: ChronosBackend) -> dict[str, dict[str, Any]]:
+    """Return the arguments of `Schedules.put` by name. Raises ImproperlyConfigured; needs no node."""
+    found = {}
+    for name, entry in backend.schedules.items():
+        try:
+            found[f"{backend.config.prefix}.{name}"] = _arguments(backend, name, entry)
+        except Exception as error:
+            raise ImproperlyConfigured(f"{_where(backend, name)}: {error}") from error
+    return found
+
+
+def synchronize(backend: ChronosBackend) -> None:
+    """Store the declared schedules, and delete those that the settings no longer have."""
+    wanted, schedules = declared(backend), backend.topics.db.schedules
+    for name, arguments in wanted.items():
+        backend.topics.create(arguments["topic"])
+        try:
+            schedules.put(name, **arguments)
+        except (InvalidArgument, TypeError) as error:
+            where = _where(backend, name.partition(".")[2])
+            raise ImproperlyConfigured(f"{where}: {error}") from error
+    with suppress(AuthError):  # A user who cannot list schedules has stored none.
+        for one in list(schedules.list()):
+            if one.meta.get(DECLARED_BY) == backend.config.prefix and one.name not in wanted:
+                with suppress(NotFound):
+                    schedules.delete(one.name)
+
+
+def _where(backend: ChronosBackend, name: str) -> str:
+    return f"TASKS[{backend.alias!r}]['OPTIONS']['schedules'][{name!r}]"
+
+
+def _arguments(backend: ChronosBackend, name: object, entry: object) -> dict[str, Any]:
+    if not (isinstance(name, str) and re.fullmatch(r"(?a)[\w.-]+", name)):
+        raise ValueError("the name must be letters, digits, '.', '_' or '-'")
+    if not isinstance(entry, Mapping) or not isinstance(entry.get("task"), str):
+        raise TypeError("it must be a dict whose 'task' is the dotted path of a task")
+    if unknown := [key for key in entry if key not in _KEYS]:
+        raise ValueError(f"{unknown[0]!r} is unknown; use {', '.join(_KEYS)}")
+    if ("cron" in entry) == ("every" in entry):
+        raise ValueError("it needs either 'cron' or 'every'")
+    args, kwargs = entry.get("args", ()), entry.get("kwargs", {})
+    if not (isinstance(args, list | tuple) and isinstance(kwargs, Mapping)):
+        raise TypeError("'args' must be a list, and 'kwargs' a dict")
+    framework_of(task := import_string(entry["task"]))
+    changes = {key: entry[key] for key in ("queue_name", "priority") if key in entry}
+    task = task.using(backend=backend.alias, **changes)
+    return {
+        "topic": backend.topics.of(task.queue_name, task.priority),
+        # It has no time or id of its own, so that storing it again changes nothing.
+        "payload": records.encode(records.ready(task, "", args, kwargs, backend.alias)),
+        "meta": {DECLARED_BY: backend.config.prefix},
+        "catch_up": "latest",
+        **({"tz": settings.TIME_ZONE} if "cron" in entry else {}),
+        **{key: entry[key] for key in _TIMING if key in entry},
+    }
