@@ -64,6 +64,20 @@ def blocked(label: str) -> None:
         time.sleep(0.02)
 
 
+def _job(task, label: str, *, wait: bool = False, retries: int = 0, pause: float = 0) -> None:
+    """Note a run. With `wait`, go on until the file "go" exists."""
+    if task.request.retries < retries:
+        raise task.retry(countdown=0.5)
+    note(label)
+    time.sleep(pause)
+    while wait and not Path("go").exists():
+        time.sleep(0.02)
+
+
+early = shared_task(name="early", bind=True)(_job)
+late = shared_task(name="late", bind=True, acks_late=True)(_job)
+
+
 @shared_task(name="rejected", acks_late=True)
 def rejected() -> None:
     raise Reject("no", requeue=False)

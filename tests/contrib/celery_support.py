@@ -8,6 +8,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -45,8 +46,18 @@ class Site:
     def send(self, task: str, *arguments: object, **options: object):
         return self.app.tasks[task].apply_async(arguments, **options)
 
+    @property
+    def environment(self) -> dict[str, str]:
+        """The variables with which another process imports this application from `celery_app`."""
+        path = filter(None, (str(Path(__file__).parent), os.environ.get("PYTHONPATH")))
+        own = {"TEST_CELERY": self._settings, "PYTHONPATH": os.pathsep.join(path)}
+        return os.environ | own | {"C_FORCE_ROOT": "1", "PYTHONFAULTHANDLER": "1"}
+
     def labels(self) -> list[str]:
         return [label for label, _ in self._runs()]
+
+    def counts(self) -> Counter[str]:
+        return Counter(self.labels())
 
     def times(self, label: str) -> list[float]:
         return [at for one, at in self._runs() if one == label]
@@ -54,16 +65,12 @@ class Site:
     @contextmanager
     def command(self, *words: str) -> Iterator[subprocess.Popen]:
         """Run `celery`, and kill it with its children when the block ends."""
-        path = os.pathsep.join(
-            filter(None, (str(Path(__file__).parent), os.environ.get("PYTHONPATH")))
-        )
-        environment = {"TEST_CELERY": self._settings, "PYTHONPATH": path}
         log = self.directory / "log"
         with log.open("ab") as output:
             process = subprocess.Popen(
                 [Path(sys.executable).with_name("celery"), "-A", "celery_app", *words],
                 cwd=self.directory,
-                env=os.environ | environment | {"C_FORCE_ROOT": "1", "PYTHONFAULTHANDLER": "1"},
+                env=self.environment,
                 stdout=output,
                 stderr=output,
                 start_new_session=True,
@@ -89,7 +96,8 @@ class Site:
             yield process
 
     def _runs(self) -> list[list]:
-        return [json.loads(line) for line in (self.directory / "runs").read_text().splitlines()]
+        *lines, _unfinished = (self.directory / "runs").read_text().split("\n")
+        return [json.loads(line) for line in lines]
 
 
 def result_of(result) -> object:

@@ -108,7 +108,7 @@ def test_priorities_count_as_on_redis_or_with_a_maximum_as_on_rabbitmq():
     given = [None, -1, 2, 3, 9, 255]
     assert [Priorities(STEPS).band(one) for one in given] == [0, 0, 0, 3, 9, 9]
     assert [Priorities(STEPS, 5).band(one) for one in given] == [0, 0, 2, 3, 5, 5]
-    assert {Priorities(STEPS, 255).band(one) for one in range(300)} == Priorities(STEPS, 255).bands
+    assert {Priorities(STEPS, 255).band(one) for one in range(300)} == set(range(11))
 
 
 @pytest.mark.parametrize(

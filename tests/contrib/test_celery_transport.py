@@ -15,6 +15,7 @@ from chronosdb.client import InvalidArgument, Timeout
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery import broker, mailboxes
 from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.storing import store
 from tests.contrib.celery_support import close_clients, until
 from tests.contrib.conftest import running_node
 from tests.process.harness import free_port
@@ -48,8 +49,12 @@ def send(connection, body, queue=JOBS, **options):
     connection.Producer().publish(body, routing_key=queue.name, declare=[queue], **options)
 
 
-def task(task_id, eta=None):
-    return {"task": "t", "id": task_id, "eta": eta}
+def task(task_id, eta=None, **headers):
+    return {"task": "t", "id": task_id, "eta": eta, **headers}
+
+
+def pending(db, topic):
+    return sorted(one.json()["body"] for one in db.pending(topic))
 
 
 class Receiver:
@@ -185,6 +190,79 @@ def test_a_waiting_task_is_replaced_only_by_another_with_an_eta(connection, db, 
     send(connection, "now", headers=task("a"))
     assert Receiver(connection).ack_all(1) == ["now"]
     assert [one.json()["body"] for one in db.pending(f"{name}.jobs")] == ["second"]
+
+
+def test_a_schedule_replaces_only_one_of_the_same_task(connection, db, name):
+    for body in ("remind", "close"):
+        for version in "12":
+            send(connection, body + version, headers=task("a", TOMORROW, task=body))
+    assert pending(db, f"{name}.jobs") == ["close2", "remind2"]
+
+
+def test_a_retry_replaces_nothing_and_is_not_replaced(connection, db, name):
+    for body, retries in [("retry1", 1), ("schedule", 0), ("retry2", 1)]:
+        send(connection, body, headers=task("a", TOMORROW, retries=retries))
+    assert pending(db, f"{name}.jobs") == ["retry1", "retry2", "schedule"]
+
+
+def test_senders_that_saw_the_same_finished_task_do_not_replace_each_other(connection, db, name):
+    send(connection, "first", headers=task("a"))
+    topic = f"{name}.jobs"
+    seen = until(lambda: (one := db.get(topic, "a")).state == "fired" and one)
+
+    class Late:
+        """A client whose first look at the id came before the other sender's publish."""
+
+        publish, replay, looks = db.publish, db.replay, [seen]
+
+        def get(self, topic, name):
+            return self.looks.pop() if name == "a" and self.looks else db.get(topic, name)
+
+    for client, body in [(db, b"1"), (Late(), b"2")]:
+        envelope = Envelope(body, None, None, task("a", TOMORROW, retries=1), {})
+        store(client, topic, envelope, f"send-{body}")
+    assert pending(db, topic) == ["1", "2"]
+
+
+def test_a_band_is_created_at_its_first_use_and_reaches_a_running_consumer(connection, db, name):
+    def topics():
+        return [one.name for one in db.topics() if one.name.startswith(f"{name}.jobs")]
+
+    receiver = Receiver(connection)
+    assert topics() == [f"{name}.jobs"]
+    send(connection, "low", priority=7)
+    assert receiver.next(10).payload == "low"
+    assert topics() == [f"{name}.jobs", f"{name}.jobs__p6"]
+
+
+@pytest.mark.parametrize("exchange", ["", "shop"])
+def test_a_queue_with_a_uuid_in_its_name_is_stored_once_it_gets_a_task(connection, exchange):
+    queue = Queue(label := f"tenant-{uuid4()}", Exchange("shop", "topic"), label, expires=60)
+    send(connection, 1, queue, headers=task("a"), exchange=exchange)
+    close_clients()
+    with connection.clone() as other:
+        assert Receiver(other, queue).ack_all(1) == [1]
+
+
+def test_the_length_includes_what_a_client_has_only_buffered(connection):
+    for number in range(10):
+        send(connection, number)
+    Receiver(connection, prefetch_count=1).next()
+    assert JOBS(connection).queue_declare(passive=True).message_count == 9
+    assert JOBS(connection).purge() == 9
+
+
+def test_a_send_without_a_node_takes_one_timeout(tmp_path, monkeypatch):
+    with running_node(tmp_path) as address:
+        connection = Connection(f"chronos://{address}?timeout=1s")
+        connection.ensure_connection(max_retries=20)
+    pings = []
+    monkeypatch.setattr(connection.transport.broker().db, "ping", lambda: pings.append(1))
+    monkeypatch.setattr(broker, "_DOWN_S", 600)
+    policy = {"max_retries": 3, "interval_start": 0, "interval_step": 0}
+    with connection, pytest.raises(OperationalError):
+        send(connection, 1, retry=True, retry_policy=policy)
+    assert pings == []
 
 
 def test_a_producer_routes_by_bindings_that_another_process_declared(connection):

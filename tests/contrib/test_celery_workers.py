@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import datetime as dt
+import sqlite3
 import subprocess
 import sys
 import time
+from contextlib import ExitStack, closing
 
 import pytest
 import trio
@@ -13,8 +15,14 @@ from celery import chain, chord, group
 from celery.exceptions import TaskRevokedError
 
 from chronosdb.client.sync import connect
+from chronosdb.contrib import outbox
+from chronosdb.contrib.celery import through_outbox
+from chronosdb.contrib.outbox.dsn import open_table
+from chronosdb.contrib.outbox.relay import Relay
 from tests.contrib.celery_support import Site, close_clients, result_of, until
+from tests.contrib.conftest import running_node
 from tests.process.cluster_nodes import Cluster
+from tests.process.harness import free_port
 from tests.process.programs import Program
 from tests.support.pki import Pki
 from tests.support.soak import soak
@@ -125,6 +133,38 @@ def test_beat_sends_its_tasks(shop):
         until(lambda: len(shop.times("tick")) >= 3)
 
 
+def test_a_process_that_is_forked_after_a_reply_gets_its_own(shop, server):
+    program = f"""if True:
+        import os, celery
+        app = celery.Celery(broker="chronos://{server}")
+        assert app.control.ping(limit=1, timeout=20)
+        if (child := os.fork()) == 0:
+            os._exit(0 if app.control.ping(limit=1, timeout=20) else 1)
+        assert os.waitpid(child, 0)[1] == 0 and app.control.ping(limit=1, timeout=20)
+    """
+    subprocess.run([sys.executable, "-W", "ignore", "-c", program], cwd=shop.directory, check=True)
+
+
+def test_a_task_commits_with_its_row_through_the_outbox(shop, db, tmp_path):
+    offline = Site(f"chronos://127.0.0.1:{free_port()}", tmp_path)
+    with offline.app, closing(sqlite3.connect(tmp_path / "shop.db")) as sql:
+        outbox.create_table(sql)
+        for label, end in [("rolled back", sql.rollback), ("committed", sql.commit)]:
+            with through_outbox(sql):
+                offline.send("record", label)
+                later = offline.send("record", label, countdown=86400, queue="new", priority=3)
+            end()
+    with open_table(f"sqlite:///{tmp_path / 'shop.db'}") as table:
+        relay = Relay(db, None)
+        while relay.step(table):
+            pass
+    until(lambda: shop.times("committed"))
+    assert not shop.times("rolled back")
+    [event] = until(lambda: list(db.pending("new__p3")))
+    assert (event.message_id, sorted(event.meta)) == (later.id, ["send_id", "task"])
+    assert db.group("new__p3", "celery").mode == "shared"
+
+
 def test_a_worker_honours_what_happened_while_none_ran(site):
     prefetched = site.send("record", "prefetched")
     with site.app.connection() as connection:
@@ -134,9 +174,12 @@ def test_a_worker_honours_what_happened_while_none_ran(site):
         site.send("record", "queued"),
         site.send("record", "late", countdown=9e6),
     ]
+    unsent = site.app.tasks["record"].s("not sent yet")
+    revoked.append(unsent.freeze())
     site.send("record", "low", priority=9)
     site.send("record", "high")
     site.app.control.revoke([result.id for result in revoked])
+    unsent.delay()
     with site.worker("threads", "-c", "1"):
         until(lambda: "low" in site.labels() and all(one.ready() for one in revoked))
     assert site.labels() == ["high", "low"]
@@ -165,13 +208,52 @@ def test_a_late_ack_outlasts_the_lease_and_a_warm_shutdown(server, db, name, tmp
 
 def test_the_example_of_the_guide(server, db, name, tmp_path):
     section = read("docs/integrations.md").split("## Celery\n")[1].split("\n## ")[0]
-    module, program = (step.body.replace(ADDRESS, f"{server}/{name}") for step in steps(section))
+    module, program, *_ = (one.body.replace(ADDRESS, f"{server}/{name}") for one in steps(section))
     (tmp_path / "shop.py").write_text(module)
     with Program(tmp_path, server, "celery", "-A", "shop", "worker", "-c", "1") as worker:
         subprocess.run([sys.executable, "-c", program], cwd=tmp_path, check=True)
         trio.run(worker.prints, "remember order 8")
         assert "order 7" not in worker.output
     assert db.get(f"{name}.celery", "remind-7").state == "pending"
+
+
+@pytest.mark.parametrize("pool", ["threads", soak("gevent")])
+def test_a_prefetched_task_whose_lease_has_ended_does_not_start(server, db, name, tmp_path, pool):
+    site = Site(f"chronos://{server}/{name}", tmp_path, worker_prefetch_multiplier=2)
+    with site.app, site.worker(pool, "-c", "1", "-Q", "celery"):
+        site.send("late", "running", kwargs={"wait": True})
+        site.send("early", "prefetched")
+        until(lambda: site.labels() and db.group(f"{name}.celery", "celery").members[0].leased == 2)
+        db.reset_group(f"{name}.celery", "celery", to="latest", force=True)
+        site.send("early", "last")
+        (tmp_path / "go").touch()
+        until(lambda: site.times("last"))
+    assert site.labels() == ["running", "last"]
+
+
+@pytest.mark.soak
+def test_warm_shutdowns_under_load_lose_and_repeat_no_early_ack_task(site, db, name):
+    for number in range(300):
+        site.send("early", str(number), kwargs={"pause": 0.001}, ignore_result=True)
+    while db.group(f"{name}.celery", "celery").lag:
+        goal = min(300, len(site.labels()) + 100)
+        with site.worker("prefork", "-c", "4", "-Q", "celery") as worker:
+            until(lambda goal=goal: len(site.labels()) >= goal)
+            worker.terminate()
+            assert worker.wait(120) == 0
+    assert sorted(map(int, site.labels())) == list(range(300))
+
+
+@pytest.mark.soak
+def test_a_worker_ends_on_sigterm_without_a_node(tmp_path):
+    with ExitStack() as node:
+        address = node.enter_context(running_node(tmp_path / "node"))
+        site = Site(f"chronos://{address}?timeout=1h", tmp_path)
+        with site.worker("prefork", "-c", "1", "--heartbeat-interval", "1") as worker:
+            node.close()
+            time.sleep(1.5)
+            worker.terminate()
+            assert worker.wait(60) == 0
 
 
 @pytest.mark.soak

@@ -7,7 +7,8 @@ uses kombu therefore imports this module, which must stay light.
 
 from __future__ import annotations
 
-from typing import Final
+from importlib import import_module
+from typing import Any, Final
 
 from kombu.transport import TRANSPORT_ALIASES
 
@@ -15,3 +16,12 @@ TRANSPORT_ALIASES["chronos"] = "chronosdb.contrib.celery.transport:Transport"
 
 #: The entry point's value: a serializer that has no encoder and no decoder.
 NO_SERIALIZER: Final = (None, None, "application/x-chronosdb-none", "binary")
+
+
+def __getattr__(name: str) -> Any:
+    """Import `Scheduler` and `through_outbox` on first use."""
+    if name == "Scheduler":
+        return import_module("chronosdb.contrib.celery.beat").Scheduler
+    if name == "through_outbox":
+        return import_module("chronosdb.contrib.celery.transactional").through_outbox
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -1,6 +1,7 @@
 """Bindings, stored so that a producer routes to queues that only workers have declared.
 
-Each binding is an event that stays pending. Removing the binding cancels it.
+Each binding is an event that stays pending. Removing the binding cancels it. The events that fire
+in the same topic announce new bands of priorities.
 """
 
 from __future__ import annotations
@@ -63,6 +64,10 @@ class Bindings:
                 self._topic, payload, message_id=name, key=key, at=_NEVER_MS, replace=True
             )
             self._cache.pop(binding.exchange, None)
+
+    def announce(self, topic: str) -> None:
+        """Tell the running workers about a new topic."""
+        self._db.publish(self._topic, topic)
 
     def remove(self, binding: Binding) -> None:
         """Delete a binding, if it exists."""

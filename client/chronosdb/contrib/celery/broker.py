@@ -3,18 +3,39 @@
 from __future__ import annotations
 
 import os
-from typing import Final, NamedTuple
+from collections.abc import Mapping
+from functools import partial
+from typing import Any, Final, NamedTuple
 
 from kombu.exceptions import ChannelError
 
+from chronosdb.client import ChronosError, ConnectionLost
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery.bindings import Bindings
+from chronosdb.contrib.celery.diversion import current_diversion
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.mailboxes import Mailboxes
+from chronosdb.contrib.celery.mailboxes import Mailbox, Mailboxes
 from chronosdb.contrib.celery.names import Names, is_reply_queue
+from chronosdb.contrib.celery.notices import Notices
 from chronosdb.contrib.celery.queues import Queues
 from chronosdb.contrib.celery.revocation import Revocations, revoked_ids
+from chronosdb.contrib.celery.runtime import now_s
 from chronosdb.contrib.celery.settings import Settings
+from chronosdb.contrib.celery.storing import blind_event
+from chronosdb.contrib.celery.watch import Watch
+
+#: Queue arguments that would discard, refuse or reroute messages on RabbitMQ.
+_UNSUPPORTED: Final = (
+    "x-message-ttl",
+    "x-max-length",
+    "x-max-length-bytes",
+    "x-dead-letter-exchange",
+    "x-single-active-consumer",
+)
+#: How long after a request has used up its timeout, connecting fails at once.
+_DOWN_S: Final = 2.0
+#: A failure within this time, such as a refused first connection, has used no timeout.
+_QUICK_S: Final = 0.5
 
 
 class Exchange(NamedTuple):
@@ -36,12 +57,57 @@ class Broker:
             client_name="chronosdb-celery",
             lazy=True,
         )
-        self._names = names = Names(settings.prefix)
+        self.names = names = Names(settings.prefix)
         self.exchanges: dict[str, Exchange] = {}
         self.bindings = Bindings(self.db, names.bindings)
         self.queues = Queues(self.db, names, self.bindings, steps)
         self.mailboxes = Mailboxes(self.db, names, self.bindings)
         self.revocations = Revocations(self.db, names.revoked)
+        self.watch = Watch(self.db, names.bindings, self._refresh)
+        #: Set in a Celery worker.
+        self.notices: Notices | None = None
+        #: The last error that outlasted the client's retries, and when it was raised.
+        self._outage: tuple[str, float] | None = None
+
+    def check(self) -> None:
+        """Raise unless a node answers.
+
+        kombu follows a failed request with several attempts to connect. The client has retried
+        already, so they must not take another timeout each.
+        """
+        if self._outage is not None and now_s() < self._outage[1] + _DOWN_S:
+            raise ConnectionLost(self._outage[0])
+        started_s = now_s()
+        try:
+            self.db.ping()
+        except ChronosError as error:
+            self.note_failure(error, started_s)
+            raise
+
+    def note_failure(self, error: ChronosError, started_s: float) -> None:
+        """Record the error of a request for `check`, unless it came at once."""
+        if error.retryable and now_s() >= started_s + _QUICK_S:
+            self._outage = error.message, now_s()
+
+    def declare(self, queue: str, arguments: Mapping[str, Any]) -> None:
+        """Check the arguments of a stored queue, and record them. This needs no node."""
+        if unsupported := [name for name in _UNSUPPORTED if arguments.get(name) is not None]:
+            raise ChannelError(
+                f"queue {queue!r} has the argument {unsupported[0]}, which ChronosDB does not"
+                " support; remove it. Tasks can have `expires`, and rejected ones become dead letters"
+            )
+        self.queues.declare(queue, int(arguments.get("x-max-priority") or 0))
+
+    def keep(self, mailbox: Mailbox) -> bool:
+        """Make a temporary queue that is used for tasks a stored one. Leave that of a `Broadcast`."""
+        if mailbox.bindings and all(one.kind == "fanout" for one in mailbox.bindings):
+            return False
+        self.declare(mailbox.name, mailbox.arguments)
+        self.queues.create(mailbox.name, 0)
+        for binding in mailbox.bindings:
+            self.bindings.add(binding)
+        self.mailboxes.delete(mailbox.name)
+        return True
 
     def publish(self, envelope: Envelope, send_id: str, *, mandatory: bool) -> None:
         """Route a message and store it.
@@ -57,6 +123,17 @@ class Broker:
             self.revocations.revoke(self._topics_of_tasks(), ids)
         transient = envelope.is_transient or not self.exchanges.get(exchange, Exchange()).durable
         optional = transient and envelope.task_id is None and not mandatory
+        if envelope.task_id is not None:
+            for mailbox in self.mailboxes.matching(exchange, routing_key):
+                self.keep(mailbox)
+        route = partial(self._route, envelope, send_id, optional=optional)
+        if optional and self.notices is not None:
+            self.notices.add(route)
+        else:
+            route()
+
+    def _route(self, envelope: Envelope, send_id: str, *, optional: bool) -> None:
+        exchange, routing_key = envelope.exchange, envelope.routing_key
         bindings = self.bindings.of(exchange, cached=optional)
         targets = {binding.queue for binding in bindings if binding.matches(routing_key)}
         if not (targets or optional):
@@ -65,32 +142,52 @@ class Broker:
                 " the message was not sent; add the queue to task_queues, or start its worker once"
             )
         for queue in sorted(targets):
-            if queue:
-                self.queues.put(queue, envelope, send_id)
-            else:
-                self.mailboxes.send(envelope, send_id)
+            self._put(queue, envelope, send_id)
+
+    def _put(self, queue: str, envelope: Envelope, send_id: str) -> None:
+        """Store a message in a queue, or without one, in the temporary queues of its exchange."""
+        diversion = current_diversion.get()
+        if diversion is not None and envelope.task_id is not None:
+            topic = (
+                self.queues.topic_for(queue, envelope, create=not diversion.is_offline)
+                if queue
+                else self.mailboxes.create(envelope.exchange)
+            )
+            diversion.publish(topic, **blind_event(envelope, send_id))
+        elif diversion is not None and envelope.is_old_task:
+            raise ChannelError("beat and the outbox need task_protocol = 2; the task was not sent")
+        elif queue:
+            self.queues.put(queue, envelope, send_id)
+        else:
+            self.mailboxes.send(envelope, send_id)
+
+    def _refresh(self) -> None:
+        self.queues.refresh()
+        self.revocations.load()
 
     def _topics_of_tasks(self) -> list[str]:
         bindings = self.bindings.of(None)
         broadcasts = {one.exchange for one in bindings if not one.queue}
         return [
             *self.queues.topics(*{one.queue for one in bindings if one.queue}),
-            *(self._names.broadcast(one) for one in broadcasts if not one.endswith(".pidbox")),
+            *(self.names.broadcast(one) for one in broadcasts if not one.endswith(".pidbox")),
         ]
 
     def _publish_to(self, queue: str, envelope: Envelope, send_id: str) -> None:
         if not queue:
             raise ChannelError("the message has no exchange and no routing key, so it was not sent")
+        mailbox = self.mailboxes.get(queue)
+        if envelope.task_id is not None and mailbox is not None and not self.keep(mailbox):
+            raise ChannelError(
+                f"queue {queue!r} is temporary, so the task was not sent; send it to the exchange"
+            )
         is_reply = (
             envelope.task_id is None
             and is_reply_queue(queue)
             and not self.queues.is_declared(queue)
             and (envelope.is_transient or not self.queues.exists(queue))
         )
-        if is_reply:
-            self.mailboxes.send(envelope, send_id)
-        else:
-            self.queues.put(queue, envelope, send_id)
+        self._put("" if is_reply else queue, envelope, send_id)
 
 
 #: By process id too, because a forked child has none of its parent's threads.
@@ -100,4 +197,10 @@ _brokers: Final[dict[tuple[int, Settings, tuple[int, ...]], Broker]] = {}
 def shared_broker(settings: Settings, steps: tuple[int, ...]) -> Broker:
     """Return this process's broker for the given settings and steps of priorities."""
     key = os.getpid(), settings, steps
-    return _brokers.get(key) or _brokers.setdefault(key, Broker(settings, steps))
+    if key not in _brokers:
+        broker = Broker(settings, steps)
+        for parent in [one for other, one in list(_brokers.items()) if other[1:] == key[1:]]:
+            broker.exchanges |= parent.exchanges
+            broker.queues.inherit(parent.queues)
+        _brokers.setdefault(key, broker)
+    return _brokers[key]

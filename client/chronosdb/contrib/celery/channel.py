@@ -4,39 +4,39 @@ from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable
-from functools import partial
+from collections.abc import Callable, Iterable
+from functools import partial, wraps
 from itertools import count
-from typing import Any, Final, NamedTuple, NoReturn
+from typing import Any, Final, NamedTuple, NoReturn, TypeVar, cast
 
 from kombu.exceptions import ChannelError
 from kombu.message import Message
 from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments  # type: ignore[attr-defined]
 
-from chronosdb.client import ConnectionLost
+from chronosdb.client import ChronosError, ConnectionLost
 from chronosdb.contrib.celery.bindings import Binding
 from chronosdb.contrib.celery.broker import Broker, Exchange
+from chronosdb.contrib.celery.consumers import Consumer, is_task_consumer
+from chronosdb.contrib.celery.diversion import is_offline
+from chronosdb.contrib.celery.early_acks import EarlyAcks
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.leases import Lease, Leases
 from chronosdb.contrib.celery.mailboxes import Mailbox
-from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
-from chronosdb.contrib.celery.runtime import new_id
+from chronosdb.contrib.celery.names import is_reply_queue, is_temporary, split_band
+from chronosdb.contrib.celery.notices import Notices
+from chronosdb.contrib.celery.runtime import new_id, now_s
 
 log: Final = logging.getLogger("chronosdb.celery")
 
+Method = TypeVar("Method", bound=Callable[..., Any])
+
 EXCHANGE_TYPES: Final = frozenset({"direct", "topic", "fanout"})
-#: Queue arguments that would discard, refuse or reroute messages on RabbitMQ.
-_UNSUPPORTED: Final = (
-    "x-message-ttl",
-    "x-max-length",
-    "x-max-length-bytes",
-    "x-dead-letter-exchange",
-    "x-single-active-consumer",
-)
 #: The property that identifies a publish. kombu passes the same properties again when it retries.
 _SEND_ID: Final = "chronosdb_send_id"
 #: How long `basic_get` waits for a message that it has seen in the queue.
 _GET_S: Final = 2.0
+#: A forked process keeps these, because collecting them would end its parent's subscriptions.
+_parents_leases: Final[list[Leases]] = []
 
 
 class Declared(NamedTuple):
@@ -47,33 +47,61 @@ class Declared(NamedTuple):
     consumer_count: int = 0
 
 
-class Consumer(NamedTuple):
-    """A callback for the messages of one queue."""
+def _noting_outages(method: Method) -> Method:
+    """Have a request's failure shorten kombu's attempts to reconnect; see `Broker.check`."""
 
-    callback: Callable[[Message], object]
-    no_ack: bool
-    mailbox: Mailbox | None
+    @wraps(method)
+    def noting(self: Channel, *arguments: Any, **options: Any) -> Any:
+        started_s = now_s()
+        try:
+            return method(self, *arguments, **options)
+        except ChronosError as error:
+            self.broker.note_failure(error, started_s)
+            raise
+
+    return cast("Method", noting)
 
 
 class Channel(StdChannel):
     """A set of consumers with one prefetch count. Use it from one thread, or from greenlets."""
 
-    def __init__(self, connection: Any, broker: Broker, channel_id: int) -> None:
+    def __init__(self, connection: Any, channel_id: int) -> None:
         #: The transport, or None once the channel is closed.
         self.connection = connection
         self.channel_id = channel_id
-        self._broker = broker
-        self._process = os.getpid()
         self._wake = connection.wake
-        self._leases = Leases(broker.db, self._wake)
-        self._consumers: dict[str, Consumer] = {}
-        #: By delivery tag: a stored message, or the function that requeues a temporary one.
-        self._unacked: dict[str, Lease | Callable[[], None]] = {}
+        self._shared_broker: Callable[[], Broker] = connection.broker
         self._tags = count(1)
         #: The temporary queue names declared here. One that has expired is not a stored queue.
         self._temporary: set[str] = set()
+        #: The bindings that are not stored yet, because their task went to the SQL outbox.
+        self._unbound: set[Binding] = set()
+        #: The consumers of a parent process, until this one asks for messages.
+        self._inherited: dict[str, Consumer] = {}
         strategy = connection.client.transport_options.get("queue_order_strategy")
         self._queues_in_order = strategy == "priority"
+        self._open()
+
+    def _open(self) -> None:
+        """Create the state that belongs to one process."""
+        self._process = os.getpid()
+        self._broker = self._shared_broker()
+        self._leases = Leases(self._broker.db, self._wake)
+        self._early_acks: EarlyAcks | None = None
+        self._consumers: dict[str, Consumer] = {}
+        #: By delivery tag: a stored message, or the function that requeues a temporary one.
+        self._unacked: dict[str, Lease | Callable[[], None]] = {}
+        #: The broker's bands when the consumers last subscribed.
+        self._bands = self._broker.queues.bands
+
+    @property
+    def broker(self) -> Broker:
+        """This process's broker. The first use after a fork detaches the channel from the parent."""
+        if self._process != os.getpid():
+            _parents_leases.append(self._leases)
+            self._inherited |= self._consumers
+            self._open()
+        return self._broker
 
     def close(self) -> None:
         """Cancel the consumers, and requeue the messages that were not acked."""
@@ -82,10 +110,14 @@ class Channel(StdChannel):
             return
         connection.close_channel(self)
         if self._process == os.getpid():  # The subscriptions of a parent process are its own.
-            self._leases.close()
-            for tag in list(self._consumers):
-                self.basic_cancel(tag)
-            self._unacked.clear()
+            if self._early_acks is not None:
+                self._early_acks.close()
+            try:
+                self._leases.close()
+            finally:
+                for tag in list(self._consumers):
+                    self.basic_cancel(tag)
+                self._unacked.clear()
 
     # ---- exchanges and queues ----------------------------------------------------------------
 
@@ -99,10 +131,10 @@ class Channel(StdChannel):
     ) -> None:
         """Record an exchange's type. It is stored with the exchange's bindings."""
         if passive:
-            if exchange not in self._broker.exchanges and not self._broker.bindings.of(exchange):
+            if exchange not in self.broker.exchanges and not self.broker.bindings.of(exchange):
                 raise _not_found("exchange", exchange)
         elif (type or "direct") in EXCHANGE_TYPES:
-            self._broker.exchanges[exchange] = Exchange(type or "direct", durable)
+            self.broker.exchanges[exchange] = Exchange(type or "direct", durable)
         else:
             raise ChannelError(
                 f"exchange {exchange!r} has the type {type!r}; use direct, topic or fanout"
@@ -110,14 +142,15 @@ class Channel(StdChannel):
 
     def exchange_delete(self, exchange: str, **_: Any) -> None:
         """Delete an exchange's bindings."""
-        for binding in self._broker.bindings.of(exchange):
-            self._broker.bindings.remove(binding)
-        self._broker.exchanges.pop(exchange, None)
+        for binding in self.broker.bindings.of(exchange):
+            self.broker.bindings.remove(binding)
+        self.broker.exchanges.pop(exchange, None)
 
     def prepare_queue_arguments(self, arguments: Any, **options: Any) -> Any:
         """Add a `Queue`'s options to its arguments."""
         return to_rabbitmq_queue_arguments(arguments, **options)
 
+    @_noting_outages
     def queue_declare(
         self,
         queue: str = "",
@@ -126,68 +159,75 @@ class Channel(StdChannel):
         **flags: Any,
     ) -> Declared:
         """Create a queue unless it exists, and count its messages that are due."""
-        queues, mailboxes, arguments = self._broker.queues, self._broker.mailboxes, arguments or {}
+        broker, arguments = self.broker, arguments or {}
         short_lived = bool(flags.get("exclusive") or flags.get("auto_delete") or not queue)
         queue = queue or f"amq.gen-{new_id()}"
         if passive:
-            if (known := mailboxes.get(queue)) is not None:
+            if (known := broker.mailboxes.get(queue)) is not None:
                 return Declared(queue, len(known))
-            if not queues.topics(queue):
+            if not broker.queues.topics(queue):
                 raise _not_found("queue", queue)
-        elif is_temporary(queue, short_lived=short_lived, arguments=arguments):
-            mailbox = mailboxes.declare(queue, arguments.get("x-expires"))
+        elif is_temporary(queue, short_lived=short_lived, arguments=arguments) and (
+            broker.mailboxes.get(queue) is not None or not self._is_stored(queue)
+        ):
+            mailbox = broker.mailboxes.declare(queue, arguments)
             self._temporary.add(queue)
             if is_reply_queue(queue):
-                mailboxes.bind(mailbox, Binding("", "direct", queue, queue))
+                broker.mailboxes.bind(mailbox, Binding("", "direct", queue, queue))
             return Declared(queue, len(mailbox))
-        elif unsupported := [name for name in _UNSUPPORTED if arguments.get(name) is not None]:
-            raise ChannelError(
-                f"queue {queue!r} has the argument {unsupported[0]}, which ChronosDB does not"
-                " support; remove it. Tasks can have `expires`, and rejected ones become dead letters"
-            )
         else:
-            queues.declare(queue, int(arguments.get("x-max-priority") or 0))
-        return Declared(queue, queues.size(queue))
+            broker.declare(queue, arguments)
+            if is_offline():  # The relay creates the queue.
+                return Declared(queue, 0)
+            broker.queues.create(queue, 0)
+        return Declared(queue, broker.queues.size(queue, exact=passive))
 
+    def _is_stored(self, queue: str) -> bool:
+        queues = self.broker.queues
+        return queues.is_declared(queue) or (not queue.endswith(".pidbox") and queues.exists(queue))
+
+    @_noting_outages
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         """Route an exchange's matching messages to a queue."""
         binding = self._binding(queue, exchange, routing_key)
-        if (mailbox := self._broker.mailboxes.get(queue)) is not None:
-            self._broker.mailboxes.bind(mailbox, binding)
+        if (mailbox := self.broker.mailboxes.get(queue)) is not None:
+            self.broker.mailboxes.bind(mailbox, binding)
+        elif is_offline():
+            self._unbound.add(binding)
         else:
-            self._broker.bindings.add(binding)
+            self.broker.bindings.add(binding)
 
     def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
         """Undo `queue_bind`."""
         binding = self._binding(queue, exchange, routing_key)
-        if (mailbox := self._broker.mailboxes.get(queue)) is not None:
+        if (mailbox := self.broker.mailboxes.get(queue)) is not None:
             mailbox.bindings = mailbox.bindings - {binding}
         else:
-            self._broker.bindings.remove(binding)
+            self.broker.bindings.remove(binding)
 
     def queue_purge(self, queue: str, **_: Any) -> int:
         """Discard a queue's waiting messages, and return their number."""
-        mailbox = self._broker.mailboxes.get(queue)
-        return self._broker.queues.purge(queue) if mailbox is None else mailbox.purge()
+        mailbox = self.broker.mailboxes.get(queue)
+        return self.broker.queues.purge(queue) if mailbox is None else mailbox.purge()
 
     def queue_delete(
         self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any
     ) -> int:
         """Purge and unbind a queue. Its topics stay."""
-        if self._broker.mailboxes.get(queue) is not None:
-            self._broker.mailboxes.delete(queue)
+        if self.broker.mailboxes.get(queue) is not None:
+            self.broker.mailboxes.delete(queue)
             return 0
         if if_unused or if_empty:
             raise ChannelError("ChronosDB cannot delete a queue with if_unused or if_empty")
-        for binding in self._broker.bindings.of(None):
+        for binding in self.broker.bindings.of(None):
             if binding.exchange and binding.queue == queue:
-                self._broker.bindings.remove(binding)
-        return self._broker.queues.purge(queue)
+                self.broker.bindings.remove(binding)
+        return self.broker.queues.purge(queue)
 
     def after_reply_message_received(self, queue: str) -> None:
         """Delete the queue that collected the replies to a control command."""
         self._temporary.discard(queue)
-        self._broker.mailboxes.delete(queue)
+        self.broker.mailboxes.delete(queue)
 
     def _unsupported(self, *_: Any, **__: Any) -> NoReturn:
         raise NotImplementedError("ChronosDB has no bindings between exchanges, and no flow()")
@@ -195,7 +235,7 @@ class Channel(StdChannel):
     exchange_bind = exchange_unbind = flow = _unsupported
 
     def _binding(self, queue: str, exchange: str, routing_key: str) -> Binding:
-        kind = self._broker.exchanges.get(exchange, Exchange()).kind
+        kind = self.broker.exchanges.get(exchange, Exchange()).kind
         return Binding(exchange, kind, routing_key or "", queue)
 
     # ---- publishing --------------------------------------------------------------------------
@@ -217,6 +257,7 @@ class Channel(StdChannel):
         raw = body.encode() if isinstance(body, str) else bytes(body)
         return Envelope(raw, content_type, content_encoding, headers or {}, kept), send_id
 
+    @_noting_outages
     def basic_publish(
         self,
         message: tuple[Envelope, str],
@@ -228,7 +269,10 @@ class Channel(StdChannel):
         """Send a message, and return once it is on disk."""
         envelope, send_id = message
         envelope.exchange, envelope.routing_key = exchange or "", routing_key or ""
-        self._broker.publish(envelope, send_id, mandatory=mandatory)
+        while exchange and self._unbound:
+            self.broker.bindings.add(binding := next(iter(self._unbound)))
+            self._unbound.discard(binding)
+        self.broker.publish(envelope, send_id, mandatory=mandatory)
 
     # ---- consuming ---------------------------------------------------------------------------
 
@@ -250,35 +294,72 @@ class Channel(StdChannel):
     ) -> None:
         """Have `drain_events` pass a queue's messages to `callback`."""
         self.connection.open_waker()
-        queues, mailbox = self._broker.queues, self._broker.mailboxes.get(queue)
-        if mailbox is None and queue in self._temporary:
+        broker = self.broker
+        mailbox = broker.mailboxes.get(queue)
+        if is_task_consumer(callback):
+            from chronosdb.contrib.celery.starts import check_starts  # noqa: PLC0415 - needs Celery
+
+            check_starts()
+            broker.notices = broker.notices or Notices()
+            if mailbox is not None and broker.keep(mailbox):
+                mailbox = None
+        if mailbox is None and queue in self._temporary and not broker.queues.is_declared(queue):
             raise _not_found("queue", queue)
         place = len(self._consumers) if self._queues_in_order else 0
-        self._consumers[consumer_tag] = Consumer(callback, no_ack, mailbox)
+        self._consumers[consumer_tag] = Consumer(queue, callback, no_ack, mailbox, place)
         if mailbox is not None:
             mailbox.attach(self._wake)
             return
-        self._broker.revocations.load()
-        priorities = queues.priorities(queue)
-        for band in sorted(
-            {*priorities.bands, *queues.topics(queue).values()}, key=priorities.rank
-        ):
-            rank = priorities.rank(band), place
-            self._leases.subscribe(queues.create(queue, band), consumer_tag, rank)
+        try:
+            broker.revocations.load()
+            broker.queues.create(queue, 0)
+            self._subscribe(consumer_tag, broker.queues.topics(queue))
+        finally:
+            broker.watch.add(self._wake)
+
+    def _subscribe(self, tag: str, topics: Iterable[str]) -> None:
+        """Subscribe a consumer to those of the topics that belong to its queue."""
+        queues, consumer = self.broker.queues, self._consumers[tag]
+        rank, base = queues.priorities(consumer.queue).rank, self.broker.names.queue(consumer.queue)
+        bands = [band for name, band in map(split_band, topics) if name == base]
+        reserves = is_task_consumer(consumer.callback) and not consumer.no_ack
+        for band in sorted(bands, key=rank):
+            if not self._leases.has_feed(self.broker.names.queue(consumer.queue, band), tag):
+                topic = queues.create(consumer.queue, band)
+                self._leases.subscribe(topic, tag, (rank(band), consumer.place), reserves=reserves)
+
+    def _catch_up(self) -> None:
+        """Resume a parent's consumers, subscribe to new bands, and start the tasks that are acked."""
+        broker = self.broker
+        while self._inherited:
+            tag, (queue, callback, no_ack, mailbox, _) = self._inherited.popitem()
+            if mailbox is not None:
+                own = broker.mailboxes.declare(queue, mailbox.arguments)
+                for binding in mailbox.bindings:
+                    broker.mailboxes.bind(own, binding)
+            self.basic_consume(queue, no_ack, callback, tag)
+        if (bands := broker.queues.bands) is not self._bands:
+            for tag in [tag for tag, one in self._consumers.items() if one.mailbox is None]:
+                self._subscribe(tag, bands)
+            self._bands = bands
+        if self._early_acks is not None:
+            self._early_acks.report()
 
     def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
         """Stop a consumer. Running tasks keep their messages."""
+        self._inherited.pop(consumer_tag, None)
         consumer = self._consumers.pop(consumer_tag, None)
         if consumer is None or self._process != os.getpid():
             return
         if consumer.mailbox is None:
+            self.broker.watch.remove(self._wake)
             self._leases.cancel(consumer_tag)
         else:
             consumer.mailbox.detach(self._wake)
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Message | None:
         """Return a queue's next message, or None if it has none."""
-        queues, mailbox = self._broker.queues, self._broker.mailboxes.get(queue)
+        queues, mailbox = self.broker.queues, self.broker.mailboxes.get(queue)
         if mailbox is not None:
             return self._from_mailbox(mailbox, no_ack=no_ack)
         topics, rank = queues.topics(queue), queues.priorities(queue).rank
@@ -290,6 +371,7 @@ class Channel(StdChannel):
 
     def deliver(self) -> bool:
         """Pass one message to its consumer, and return whether there was one."""
+        self._catch_up()
         for consumer in list(self._consumers.values()):
             if consumer.mailbox is not None and (
                 message := self._from_mailbox(consumer.mailbox, no_ack=consumer.no_ack)
@@ -309,6 +391,25 @@ class Channel(StdChannel):
     def message_to_python(self, message: Message) -> Message:
         """Return the message, which is already decoded."""
         return message
+
+    def start(self, delivery_tag: str, *, ack: bool) -> bool:
+        """Return whether the task of a reserved message may start; see `starts`. Safe in any thread."""
+        lease = self._unacked.get(delivery_tag)
+        may_start = isinstance(lease, Lease) and self._leases.start(lease, ack=ack)
+        if ack or not may_start:
+            self._unacked.pop(delivery_tag, None)
+        return may_start
+
+    def start_acked(
+        self, delivery_tag: str, then: Callable[[bool], None], began: Callable[[], bool]
+    ) -> None:
+        """Do what `start` does with `ack`, but have the event loop call `then` with the result."""
+        if isinstance(lease := self._unacked.pop(delivery_tag, None), Lease):
+            if self._early_acks is None:
+                self._early_acks = EarlyAcks(self.broker.db, self._leases, self._wake)
+            self._early_acks.add(delivery_tag, lease, then, began)
+        else:
+            then(False)
 
     def basic_ack(self, delivery_tag: str, multiple: bool = False) -> None:
         """Acknowledge a message, and with `multiple` all earlier ones."""
@@ -340,6 +441,8 @@ class Channel(StdChannel):
     def _settle(self, tag: str) -> Lease | Callable[[], None] | None:
         if self.connection is None:
             raise ConnectionLost("the channel is closed, so the message is delivered again")
+        if self._early_acks is not None:
+            self._early_acks.forget(tag)
         return self._unacked.pop(tag, None)
 
     def _from_mailbox(self, mailbox: Mailbox, *, no_ack: bool) -> Message | None:
@@ -358,11 +461,13 @@ class Channel(StdChannel):
             log.warning("event %r of topic %r becomes a dead letter: %s", name, topic, error)
             self._leases.reject(lease, str(error))
             return None
-        envelope.revoked |= self._broker.revocations.is_noted(lease.event)
+        envelope.revoked |= self.broker.revocations.is_noted(lease.event, envelope.task_id)
         self._unacked[tag := str(next(self._tags))] = lease
         if no_ack:
             self.basic_ack(tag)
-        return self._message(envelope, tag, redelivered=lease.event.attempt > 1)
+        message = self._message(envelope, tag, redelivered=lease.event.attempt > 1)
+        message.is_reserved = lease.feed.reserves  # type: ignore[attr-defined]
+        return message
 
     def _message(self, envelope: Envelope, tag: str, *, redelivered: bool) -> Message:
         if envelope.revoked:

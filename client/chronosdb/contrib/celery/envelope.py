@@ -64,6 +64,21 @@ class Envelope:
         return self.headers.get("id") if "task" in self.headers else None
 
     @property
+    def is_old_task(self) -> bool:
+        """Whether the message may be a task of protocol 1, which has no headers to say so."""
+        return self.task_id is None and "reply_to" in self.properties
+
+    @property
+    def is_retry(self) -> bool:
+        """Whether the message repeats a task that has run."""
+        return bool(self.headers.get("retries"))
+
+    @property
+    def is_schedule(self) -> bool:
+        """Whether the message plans a task's first run for some time."""
+        return self.due_ms is not None and not self.is_retry
+
+    @property
     def is_transient(self) -> bool:
         """Whether the sender does not ask for the message to be kept."""
         return self.properties.get("delivery_mode") == _TRANSIENT

@@ -12,6 +12,7 @@ from typing import Final, TypeAlias
 from chronosdb.client import ChronosError, ConnectionLost, NotFound
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.names import GROUP
+from chronosdb.contrib.celery.runtime import new_lock
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -29,7 +30,10 @@ Identity: TypeAlias = tuple[str, int, int, int]
 
 
 class Feed:
-    """A subscription to one topic, for the consumer with the given `tag`."""
+    """A subscription to one topic, for the consumer with the given `tag`.
+
+    If that `reserves` its messages, it calls `Leases.start` before it works on one.
+    """
 
     def __init__(
         self,
@@ -40,8 +44,10 @@ class Feed:
         capacity: int,
         *,
         wake: Callable[[], None],
+        reserves: bool = False,
     ) -> None:
         self.topic, self.tag, self.rank, self.capacity = topic, tag, rank, capacity
+        self.reserves = reserves
         #: Whether a poll may return events.
         self.ready = True
         self._wake = wake
@@ -61,7 +67,7 @@ class Feed:
         """Return up to `limit` events that have arrived."""
         self.ready = False  # First, because the callback can run before `poll` returns.
         try:
-            events = list(self.events.poll(limit, on_ready=self._on_ready))
+            events = list(self.events.poll(limit, on_ready=self._on_ready, reserve=self.reserves))
         except NotFound as error:
             # Celery reconnects after this error, and declares the queue again.
             raise ConnectionLost(f"the subscription has ended: {error.message}") from error
@@ -85,6 +91,8 @@ class Lease:
     identity: Identity
     feed: Feed
     event: SyncDelivery
+    #: Whether its consumer is working on it.
+    started: bool
 
 
 class Leases:
@@ -107,6 +115,8 @@ class Leases:
         self._fetched: deque[Lease] = deque()
         self._unsent_acks: deque[SyncDelivery] = deque()
         self._acked: OrderedDict[Identity, None] = OrderedDict()
+        #: Orders a redelivery and the outcome of a `start` in another thread.
+        self._lock = new_lock()
 
     @property
     def is_consuming(self) -> bool:
@@ -123,9 +133,14 @@ class Leases:
                 feed.capacity = self._capacity
         self._wake()
 
-    def subscribe(self, topic: str, tag: str, rank: tuple[int, int]) -> None:
+    def has_feed(self, topic: str, tag: str) -> bool:
+        """Tell whether a consumer is subscribed to a topic."""
+        return any((feed.topic, feed.tag) == (topic, tag) for feed in self._feeds)
+
+    def subscribe(self, topic: str, tag: str, rank: tuple[int, int], *, reserves: bool) -> None:
         """Consume a topic. The feeds of the lowest rank are served first, and equal ones in turn."""
-        self._feeds.append(Feed(self._db, topic, tag, rank, self._capacity, wake=self._wake))
+        feed = Feed(self._db, topic, tag, rank, self._capacity, wake=self._wake, reserves=reserves)
+        self._feeds.append(feed)
         self._wake()
 
     def cancel(self, tag: str) -> None:
@@ -164,6 +179,24 @@ class Leases:
         finally:
             feed.events.close()
             self.flush()
+
+    def start(self, lease: Lease, *, ack: bool) -> bool:
+        """Return whether a reserved message may start; see `Delivery.start`. Safe in any thread."""
+        lease.started, event = True, lease.event
+        try:
+            may_start = event.start(ack=ack)
+        except ChronosError as error:
+            log.warning("message %r is not started, and may return: %r", event.message_id, error)
+            may_start = False
+        with self._lock:
+            if may_start and ack:
+                self._remember(lease.identity)
+            if ack or not may_start:
+                self._drop(lease)
+        if lease.event is not event and lease.identity not in self._held:
+            # It was delivered again meanwhile.
+            (lease.event.ack_nowait if may_start else lease.event.release)()
+        return may_start
 
     def ack(self, lease: Lease) -> None:
         """Acknowledge a message at the next `flush`."""
@@ -215,15 +248,18 @@ class Leases:
     def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:
         """Start holding an event. Return None if it repeats one that is held or was acked."""
         identity = feed.topic, event.partition, event.since_ms, event.position
-        if identity in self._acked:
-            self._unsent_acks.append(event)
-            return None
         event.keep_alive()
-        if (lease := self._held.get(identity)) is None:
-            self._held[identity] = lease = Lease(identity, feed, event)
-            return lease
-        # A lost connection or a failover ended the lease. The task goes on under the new one.
-        lost, lease.feed, lease.event = lease.event, feed, event
+        with self._lock:
+            if identity in self._acked:
+                self._unsent_acks.append(event)
+                return None
+            if (lease := self._held.get(identity)) is None:
+                self._held[identity] = lease = Lease(identity, feed, event, not feed.reserves)
+                return lease
+            # A lost connection or a failover ended the lease. The task goes on under the new one.
+            lost, lease.feed, lease.event = lease.event, feed, event
+        if lease.started:
+            event.start()
         lost.release()
         return None
 

@@ -8,18 +8,18 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
-from typing import Final
+from typing import Any, Final
 
 from chronosdb.client import ChronosError, ConnectionLost, ReplayedEvent
 from chronosdb.client.sync import SyncClient, SyncTail
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import Names
-from chronosdb.contrib.celery.queues import store
 from chronosdb.contrib.celery.runtime import new_lock, now_s, start_daemon
+from chronosdb.contrib.celery.storing import store
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
 
 log: Final = logging.getLogger("chronosdb.celery")
@@ -36,12 +36,14 @@ _SWEEP_S: Final = 5.0
 class Mailbox:
     """One temporary queue."""
 
-    def __init__(self, name: str, expires_s: float) -> None:
+    def __init__(self, name: str, arguments: Mapping[str, Any]) -> None:
         self.name = name
+        self.arguments = arguments
         self.bindings: set[Binding] = set()
         #: Set if messages can no longer arrive.
         self.failure: str | None = None
-        self._expires_s = expires_s
+        expires_ms = arguments.get("x-expires")
+        self._expires_s: float = _EXPIRES_S if expires_ms is None else expires_ms / 1000
         self._used_s = now_s()
         self._payloads: deque[bytes] = deque()
         self._nbytes = 0
@@ -128,11 +130,20 @@ class Mailboxes:
         """Return a temporary queue, if this process has it."""
         return self._by_name.get(queue)
 
-    def declare(self, queue: str, expires_ms: float | None) -> Mailbox:
+    def matching(self, exchange: str, routing_key: str) -> list[Mailbox]:
+        """Return this process's temporary queues that a message is routed to."""
+        return [
+            mailbox
+            for mailbox in list(self._by_name.values())
+            if any(
+                one.exchange == exchange and one.matches(routing_key) for one in mailbox.bindings
+            )
+        ]
+
+    def declare(self, queue: str, arguments: Mapping[str, Any]) -> Mailbox:
         """Create a temporary queue unless it exists, and return it."""
         with self._lock:
-            expires_s = _EXPIRES_S if expires_ms is None else expires_ms / 1000
-            mailbox = self._by_name.setdefault(queue, Mailbox(queue, expires_s))
+            mailbox = self._by_name.setdefault(queue, Mailbox(queue, arguments))
             mailbox.touch()
         return mailbox
 
@@ -146,8 +157,7 @@ class Mailboxes:
         exchange = binding.exchange
         with self._lock, ExitStack() as stack:
             if exchange not in self._listening:
-                topic = self._names.broadcast(exchange)
-                ensure_topic(self._db, topic, _SETTINGS)
+                topic = self.create(exchange)
                 if exchange:
                     self._bindings.add(Binding(exchange))
                 tail = stack.enter_context(self._db.tail(topic))
@@ -156,13 +166,16 @@ class Mailboxes:
                 self._listening.add(exchange)
             mailbox.bindings = mailbox.bindings | {binding}
 
+    def create(self, exchange: str) -> str:
+        """Create an exchange's topic unless it exists, and return its name."""
+        ensure_topic(self._db, topic := self._names.broadcast(exchange), _SETTINGS)
+        return topic
+
     def send(self, envelope: Envelope, send_id: str) -> None:
         """Send a message to the temporary queues of all processes."""
         topic = self._names.broadcast(envelope.exchange)
-        or_create(
-            partial(store, self._db, topic, envelope, send_id),
-            partial(ensure_topic, self._db, topic, _SETTINGS),
-        )
+        send = partial(store, self._db, topic, envelope, send_id)
+        or_create(send, partial(self.create, envelope.exchange))
 
     def _listen(self, exchange: str, tail: SyncTail, stack: ExitStack) -> None:
         sweep_s = now_s() + _SWEEP_S
@@ -188,11 +201,8 @@ class Mailboxes:
         except ValueError as error:
             log.warning("event %r of exchange %r is skipped: %s", event.message_id, exchange, error)
             return
-        for mailbox in list(self._by_name.values()):
-            if any(
-                one.exchange == exchange and one.matches(routing_key) for one in mailbox.bindings
-            ):
-                mailbox.put(event.payload)
+        for mailbox in self.matching(exchange, routing_key):
+            mailbox.put(event.payload)
 
     def _sweep(self, exchange: str) -> bool:
         """Delete the expired queues, and return whether the exchange still has any."""

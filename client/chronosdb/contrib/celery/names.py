@@ -6,6 +6,7 @@ import re
 from collections.abc import Mapping
 from hashlib import sha256
 from typing import Any, Final
+from uuid import UUID
 
 #: The consumer group of every queue.
 GROUP: Final = "celery"
@@ -27,6 +28,7 @@ class Names:
         self._prefix = prefix and f"{prefix}."
         self.bindings = self._topic("celery") + "__bindings"
         self.revoked = self._topic("celery") + "__revoked"
+        self.beat = self._topic("celery") + "__beat"
 
     def queue(self, queue: str, band: int = 0) -> str:
         """Return the topic that holds a queue's messages of one band of priorities."""
@@ -52,7 +54,8 @@ def split_band(topic: str) -> tuple[str, int]:
 def is_temporary(queue: str, *, short_lived: bool, arguments: Mapping[str, Any]) -> bool:
     """Tell whether a queue belongs to one process, as those for control, events and replies do.
 
-    Its flags alone do not tell: workers can share a queue that has `auto_delete`.
+    Its flags alone do not tell: workers can share a queue that has `auto_delete`. Its name can
+    mislead too, so it becomes a stored queue once it is used for tasks; see `Broker.keep`.
     """
     return (short_lived or "x-expires" in arguments) and bool(_GENERATED.search(queue))
 
@@ -60,6 +63,16 @@ def is_temporary(queue: str, *, short_lived: bool, arguments: Mapping[str, Any])
 def is_reply_queue(queue: str) -> bool:
     """Tell whether a name has the form of a temporary queue that is addressed without an exchange."""
     return bool(_REPLY.fullmatch(queue))
+
+
+def is_uuid(value: object) -> bool:
+    """Tell whether a task's id has the form of those that Celery generates."""
+    return isinstance(value, str) and re.fullmatch(_UUID, value) is not None
+
+
+def uuid_of(text: str) -> str:
+    """Return an id of that form which depends only on `text`."""
+    return str(UUID(digest(text)[:32], version=5))
 
 
 def event_id(task_id: object) -> str:

@@ -25,11 +25,6 @@ class Priorities:
     steps: tuple[int, ...]
     maximum: int = 0
 
-    @property
-    def bands(self) -> set[int]:
-        """The bands to consume. A producer may not know the maximum, and then uses the steps."""
-        return {*self.steps, *range(min(self.maximum, _BANDS_MAX) + 1)}
-
     def band(self, priority: Any) -> int:
         """Return the band of a message's priority."""
         value = max(0, int(priority or 0))

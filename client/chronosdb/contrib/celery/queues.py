@@ -11,13 +11,14 @@ from chronosdb.client import Conflict, NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.names import GROUP, Names, event_id, split_band
+from chronosdb.contrib.celery.names import GROUP, Names, split_band
 from chronosdb.contrib.celery.priorities import Priorities
+from chronosdb.contrib.celery.storing import store
 from chronosdb.contrib.celery.topics import ensure_topic, has_topic, or_create
 
-_DAY_MS: Final = 24 * 3_600_000
 #: Finished tasks can be looked up for a day. Unfinished ones are kept however old they are.
-_SETTINGS: Final = {"retention_ms": _DAY_MS, "dedup_window_ms": _DAY_MS}
+RETENTION_MS: Final = 24 * 3_600_000
+_SETTINGS: Final = {"retention_ms": RETENTION_MS, "dedup_window_ms": RETENTION_MS}
 
 
 class Queues:
@@ -33,11 +34,26 @@ class Queues:
         self._declared: dict[str, Priorities] = {}
         #: The topics whose group is known to exist.
         self._created: set[str] = set()
+        #: The topics of the bands above 0 at the last `refresh`. It is replaced when they change.
+        self.bands: frozenset[str] = frozenset()
 
     def declare(self, queue: str, max_priority: int) -> None:
-        """Create a queue unless it exists."""
-        self.create(queue, 0)
+        """Record a queue's priorities. This creates nothing."""
         self._declared[queue] = Priorities(self._default.steps, max_priority)
+
+    def inherit(self, parent: Queues) -> None:
+        """Take over the declarations of a parent process, which kombu does not repeat."""
+        self._declared |= parent._declared
+
+    def refresh(self) -> None:
+        """Look for new bands."""
+        bands = frozenset(topic.name for topic in self._db.topics() if split_band(topic.name)[1])
+        if bands != self.bands:
+            self.bands = bands
+
+    def forget_created(self) -> None:
+        """Check again that each topic exists, at its next use."""
+        self._created.clear()
 
     def create(self, queue: str, band: int) -> str:
         """Create a band's topic and group unless they exist, and return the topic's name."""
@@ -47,6 +63,8 @@ class Queues:
         # Without a group, retention would not wait for the first worker.
         if all(group.name != GROUP for group in self._db.groups(topic)):
             self._db.create_group(topic, GROUP, mode="shared")
+            if band:
+                self._bindings.announce(topic)
         self._created.add(topic)
         return topic
 
@@ -70,26 +88,38 @@ class Queues:
             by_queue[base][topic.name] = band
         return dict(item for one in queues for item in by_queue[self._names.queue(one)].items())
 
-    def put(self, queue: str, envelope: Envelope, send_id: str) -> None:
-        """Store a message in a queue, creating the queue if necessary."""
+    def topic_for(self, queue: str, envelope: Envelope, *, create: bool) -> str:
+        """Return the topic of a message. With `create`, a band is created at its first use."""
         band = self.priorities(queue).band(envelope.properties.get("priority"))
         topic = self._names.queue(queue, band)
+        return self.create(queue, band) if create and topic not in self._created else topic
+
+    def put(self, queue: str, envelope: Envelope, send_id: str) -> None:
+        """Store a message in a queue, creating the queue if necessary."""
+        topic = self.topic_for(queue, envelope, create=True)
 
         def create() -> None:
-            self.create(queue, band)
+            self.create(queue, split_band(topic)[1])
 
-        if topic not in self._created:
-            create()
         or_create(partial(store, self._db, topic, envelope, send_id), create)
 
-    def size(self, queue: str) -> int:
-        """Count the messages that are due, and that no consumer has."""
-        return sum(map(self.waiting, self.topics(queue)))
+    def size(self, queue: str, *, exact: bool) -> int:
+        """Count the messages that are due, and that no consumer has.
 
-    def waiting(self, topic: str) -> int:
-        """Count one topic's messages that are due, and that no consumer has."""
+        With `exact`, that includes those in the buffers of clients, beyond their prefetch counts.
+        """
+        return sum(self.waiting(topic, exact=exact) for topic in self.topics(queue))
+
+    def waiting(self, topic: str, *, exact: bool = False) -> int:
+        """Count one topic's messages as `size` does."""
         with suppress(NotFound):  # Another process is about to create the group.
-            return sum(one.lag - one.leased for one in self._db.group(topic, GROUP).partitions)
+            group = self._db.group(topic, GROUP)
+            held = sum(one.leased for one in group.partitions)
+            if held and exact:
+                held = min(
+                    held, sum(1 for _ in self._db.group_events(topic, GROUP, state="running"))
+                )
+            return group.lag - held
         return 0
 
     def purge(self, queue: str) -> int:
@@ -97,7 +127,7 @@ class Queues:
         return sum(map(self._purge, self.topics(queue)))
 
     def _purge(self, topic: str) -> int:
-        pending, waiting = self._db.cancel_where(topic), self.waiting(topic)
+        pending, waiting = self._db.cancel_where(topic), self.waiting(topic, exact=True)
         if not waiting:
             return pending
         try:
@@ -106,26 +136,3 @@ class Queues:
         except Conflict:  # Workers are running, and keep their tasks.
             waiting = self._db.cancel_where(topic, queued=True)
         return pending + waiting
-
-
-def store(db: SyncClient, topic: str, envelope: Envelope, send_id: str) -> None:
-    """Publish a message, once however often this is called with the same `send_id`.
-
-    A task's event has the task's id, which Celery reuses for retries and replacements.
-    """
-    if envelope.task_id is None:
-        db.publish(topic, envelope.encode(), message_id=send_id)
-        return
-    name, due_ms = event_id(envelope.task_id), envelope.due_ms
-    # The header makes equal messages differ, so that only a repeated send is a duplicate.
-    meta = {"task": str(envelope.headers["task"]), "send_id": send_id}
-    publish = partial(db.publish, topic, envelope.encode(), meta=meta, at=due_ms)
-    if due_ms is None:
-        with suppress(Conflict):
-            publish(message_id=name)
-            return
-        earlier = db.get(topic, name)
-        if (earlier is not None and earlier.state == "pending") or db.get(topic, send_id):
-            publish(message_id=send_id)  # The task that waits for its time keeps the id.
-            return
-    publish(message_id=name, replace=True, idempotency_key=send_id)

@@ -4,25 +4,26 @@ Celery only tells the running workers, which remember a revocation for three hou
 event is cancelled as well, and a marked copy that is due now takes its place. The worker that gets
 the copy does not run it, but stores the state REVOKED, sends the signals and fails any chord.
 
-An event that some worker has had cannot be cancelled, and returns if that worker stops. Its
-revocation is noted in a topic that workers read when they start.
+That misses a task that some worker has had, one that has not been sent yet, such as a chain's later
+step, and one whose event has another id. So each revocation is also noted in a topic that workers read.
 """
 
 from __future__ import annotations
 
-from collections import deque
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
+from itertools import islice
 from typing import Final
 
 from kombu.serialization import loads
 
-from chronosdb.client import NotFound, Overloaded
+from chronosdb.client import Event, InvalidArgument, NotFound, Overloaded
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import GROUP, event_id
+from chronosdb.contrib.celery.runtime import new_lock
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
 
 _WEEK_MS: Final = 7 * 24 * 3_600_000
@@ -53,11 +54,15 @@ class Revocations:
     def __init__(self, db: SyncClient, topic: str) -> None:
         self._db = db
         self._topic = topic
-        #: The send ids in the notes, when they were last loaded.
-        self._noted: frozenset[str] = frozenset()
+        #: By event id: when the task was last revoked, in epoch ms. The oldest come first.
+        self._noted: dict[str, int] = {}
+        #: Where the next `load` begins.
+        self._token: bytes | None = None
+        self._lock = new_lock()
 
     def revoke(self, topics: Iterable[str], ids: list[str]) -> None:
-        """Revoke the unfinished tasks that have these ids."""
+        """Revoke the unfinished and future tasks that have these ids."""
+        notes = [Event(payload=name.encode()) for name in ids]
         for topic in topics:
             with suppress(NotFound):  # The topic is gone, or has no group and so no backlog.
                 # A task can move only from the first of these counts to the second.
@@ -66,40 +71,55 @@ class Revocations:
                     or self._db.count_pending(topic)
                     or self._db.group(topic, GROUP).lag
                 ):
-                    for name in ids:
-                        self._revoke(topic, name)
+                    notes += filter(None, (self._revoke(topic, name) for name in ids))
+        or_create(
+            partial(self._db.publish_many, self._topic, notes),
+            partial(ensure_topic, self._db, self._topic, _SETTINGS),
+        )
 
     def load(self) -> None:
-        """Read the notes. A worker that is listening by now hears of later ones by itself."""
-        with suppress(NotFound):
-            names = (event.message_id for event in self._db.replay(self._topic))
-            self._noted = frozenset(deque(names, _NOTES_MAX))
+        """Read the new notes. A worker that is listening also hears of revocations by itself."""
+        with self._lock:
+            try:
+                for note in self._db.replay(self._topic, token=self._token):
+                    name, self._token = note.payload.decode(errors="replace"), note.token
+                    self._noted[name] = max(self._noted.pop(name, 0), note.published_ts)
+            except (NotFound, InvalidArgument):  # The topic is missing, or was created anew.
+                self._token = None
+            for name in list(islice(self._noted, max(0, len(self._noted) - _NOTES_MAX))):
+                del self._noted[name]
 
-    def is_noted(self, event: SyncDelivery) -> bool:
-        """Tell whether a task was revoked before the last `load`."""
-        return bool(self._noted) and event.meta.get("send_id") in self._noted
+    def is_noted(self, event: SyncDelivery, task_id: object) -> bool:
+        """Tell whether a task was revoked before the last `load`.
 
-    def _revoke(self, topic: str, name: str) -> None:
+        A task that was sent after its revocation counts for as long as a worker would remember it.
+        """
+        if not self._noted or task_id is None or not (at_ms := self._noted.get(event_id(task_id))):
+            return False
+        from celery.worker.state import REVOKE_EXPIRES  # noqa: PLC0415 - producers do not load this
+
+        now_ms = event.schedule_ts + event.lateness_ms
+        return event.published_ts <= at_ms or now_ms < at_ms + REVOKE_EXPIRES * 1000
+
+    def _revoke(self, topic: str, name: str) -> Event | None:
+        """Withdraw a task. If a worker has had it, return the note that those of 0.3.0 look for."""
         story = self._db.story(topic, name)
         if story is None or "send_id" not in (meta := story.event.meta) or meta.get("revoked"):
-            return
+            return None
         outcome, send_id = story.of(GROUP), str(meta["send_id"])
         if story.event.state == "fired" and (outcome is None or outcome.state not in _UNFINISHED):
-            return
-        if self._withdraw(topic, name):
-            self._db.publish(
-                topic,
-                replace(Envelope.decode(story.event.payload), revoked=True).encode(),
-                message_id=name,
-                meta={**meta, "revoked": True},
-                replace=True,
-                idempotency_key=f"revoke {send_id}",
-            )
-        else:
-            or_create(
-                partial(self._db.publish, self._topic, name, message_id=send_id),
-                partial(ensure_topic, self._db, self._topic, _SETTINGS),
-            )
+            return None
+        if not self._withdraw(topic, name):
+            return Event(payload=name.encode(), message_id=send_id)
+        self._db.publish(
+            topic,
+            replace(Envelope.decode(story.event.payload), revoked=True).encode(),
+            message_id=name,
+            meta={**meta, "revoked": True},
+            replace=True,
+            idempotency_key=f"revoke {send_id}",
+        )
+        return None
 
     def _withdraw(self, topic: str, name: str) -> bool:
         try:

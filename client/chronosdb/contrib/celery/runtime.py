@@ -16,6 +16,11 @@ def now_s() -> float:
     return time.monotonic()
 
 
+def sleep(seconds: float) -> None:
+    """Pause the calling thread."""
+    time.sleep(seconds)
+
+
 def new_id() -> str:
     """Return a random UUID."""
     return str(uuid.uuid4())

@@ -28,7 +28,7 @@ def ensure_topic(db: SyncClient, topic: str, settings: Mapping[str, Any]) -> Non
             db.create_topic(topic, **settings)
 
 
-def or_create(use: Callable[[], T], create: Callable[[], None]) -> T:
+def or_create(use: Callable[[], T], create: Callable[[], object]) -> T:
     """Call `use`. If its topic is missing, call `create` and then `use` again."""
     with suppress(NotFound):
         return use()

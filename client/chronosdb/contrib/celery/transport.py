@@ -14,6 +14,7 @@ from kombu.transport import base
 from chronosdb.client import ConnectionLost, NotLeader, Overloaded, Timeout
 from chronosdb.contrib.celery.broker import Broker, shared_broker
 from chronosdb.contrib.celery.channel import EXCHANGE_TYPES, Channel
+from chronosdb.contrib.celery.diversion import is_offline
 from chronosdb.contrib.celery.priorities import STEPS, check_steps
 from chronosdb.contrib.celery.runtime import Waker, now_s
 from chronosdb.contrib.celery.settings import join_urls, read_settings
@@ -75,7 +76,8 @@ class Transport(base.Transport):
 
     def establish_connection(self) -> Transport:
         """Check that a node answers."""
-        self._broker().db.ping()
+        if not is_offline():
+            self.broker().check()
         return self
 
     def close_connection(self, connection: object) -> None:  # noqa: ARG002 - it is `self`
@@ -83,6 +85,8 @@ class Transport(base.Transport):
         try:
             for channel in list(self.channels):
                 channel.close()
+            if (notices := self.broker().notices) is not None:
+                notices.flush()
         finally:
             # A forked child shares the event loop's poller with its parent.
             if self._waker is not None and self._process == os.getpid():
@@ -92,7 +96,7 @@ class Transport(base.Transport):
 
     def create_channel(self, connection: object) -> Channel:  # noqa: ARG002 - it is `self`
         """Open a channel."""
-        channel = Channel(self, self._broker(), next(self._channel_ids))
+        channel = Channel(self, next(self._channel_ids))
         self.channels.append(channel)
         return channel
 
@@ -102,22 +106,25 @@ class Transport(base.Transport):
 
     def open_waker(self) -> Waker:
         """Return the descriptor that says when `drain_events` may find a message."""
+        if self._process != os.getpid():  # A parent's descriptors and event loop are its own.
+            self._process, self._waker, self._loop = os.getpid(), None, None
         self._waker = self._waker or Waker()
         return self._waker
 
     def wake(self) -> None:
         """Make the connection look for messages. Safe in any thread."""
-        if (waker := self._waker) is not None:
+        if (waker := self._waker) is not None and self._process == os.getpid():
             waker.wake()
 
     def drain_events(self, connection: object, timeout: float | None = None, **_: Any) -> None:  # noqa: ARG002
         """Pass one message to its consumer, or raise TimeoutError after `timeout` seconds."""
+        waker = self.open_waker()
         deadline_s = math.inf if timeout is None else now_s() + timeout
         try:
             while not self._deliver():
                 if (left_s := deadline_s - now_s()) <= 0:
                     raise TimeoutError
-                self.open_waker().wait(None if timeout is None else left_s)
+                waker.wait(None if timeout is None else left_s)
         finally:
             if self.has_event_loop:
                 self.wake()  # This call may have taken a wakeup from the loop.
@@ -149,5 +156,6 @@ class Transport(base.Transport):
                 return True
         return False
 
-    def _broker(self) -> Broker:
+    def broker(self) -> Broker:
+        """Return what the connections of this process share."""
         return shared_broker(self._settings, self._steps)

@@ -1,0 +1,27 @@
+"""A channel's consumers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import NamedTuple
+
+from kombu.message import Message
+
+from chronosdb.contrib.celery.mailboxes import Mailbox
+
+
+class Consumer(NamedTuple):
+    """A callback for the messages of one queue."""
+
+    queue: str
+    callback: Callable[[Message], object]
+    no_ack: bool
+    mailbox: Mailbox | None
+    #: Its rank among the channel's queues, within one band of priorities.
+    place: int
+
+
+def is_task_consumer(callback: object) -> bool:
+    """Tell whether a callback is that of the kombu consumer through which a worker gets its tasks."""
+    handler = getattr(getattr(callback, "__self__", None), "on_message", None)
+    return getattr(handler, "__module__", None) == "celery.worker.consumer.consumer"

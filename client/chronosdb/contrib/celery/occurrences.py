@@ -1,0 +1,68 @@
+"""The times of a Celery schedule, computed so that all beat processes agree on them."""
+
+from __future__ import annotations
+
+import copy
+import datetime as dt
+from typing import Any, Final
+
+from celery import schedules
+
+_EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
+_MILLISECOND: Final = dt.timedelta(milliseconds=1)
+_MINUTE_MS: Final = 60_000
+_DAY_MS: Final = 86_400_000
+_REPEATED_MS: Final = 180 * _MINUTE_MS
+#: Occurrences up to this late are all sent. Of older ones, only the last is, as in Celery's own beat.
+LATE_MS: Final = 60_000
+
+
+def following(schedule: Any, after_ms: int) -> int:
+    """Return a schedule's first occurrence after a time, both in epoch ms.
+
+    Intervals count from the epoch, and `relative` ones of whole days end at local midnight. Other
+    schedules are rounded up to a minute.
+
+    Raises:
+        ValueError: the schedule does not move forward.
+        NotImplementedError: it has no `remaining_estimate`.
+    """
+    kind = type(schedule)
+    if kind is schedules.schedule:
+        if (every_ms := round(schedule.run_every / _MILLISECOND)) <= 0:
+            raise ValueError("the interval must be at least a millisecond")
+        if schedule.relative and every_ms % _DAY_MS == 0:
+            return _midnight(schedule.tz, every_ms // _DAY_MS, after_ms)
+        return int((after_ms // every_ms + 1) * every_ms)
+    start_ms = after_ms // _MINUTE_MS * _MINUTE_MS
+    # In an hour that the clocks repeat, a crontab names the times of the first pass.
+    for from_ms in range(start_ms, start_ms + _REPEATED_MS, _MINUTE_MS):
+        if (found_ms := _estimate(schedule, from_ms)) > after_ms:
+            return found_ms
+    raise ValueError(f"{schedule!r} has no further occurrence")
+
+
+def _midnight(zone: dt.tzinfo, days: int, after_ms: int) -> int:
+    today = (_EPOCH + after_ms * _MILLISECOND).astimezone(zone).toordinal()
+    day = dt.datetime.fromordinal((today // days + 1) * days).replace(tzinfo=zone)
+    return (day - _EPOCH) // _MILLISECOND
+
+
+def _estimate(schedule: Any, from_ms: int) -> int:
+    start = _EPOCH + from_ms * _MILLISECOND
+    local, frozen = start.astimezone(schedule.tz), copy.copy(schedule)
+    frozen.app, frozen.nowfun = schedule.app, lambda: local
+    found_ms = (start + frozen.remaining_estimate(local) - _EPOCH) // _MILLISECOND
+    return int(-(-found_ms // _MINUTE_MS) * _MINUTE_MS)
+
+
+def upcoming(schedule: Any, last_ms: int, now_ms: int) -> int:
+    """Return the occurrence to send after the one at `last_ms`. It may be overdue."""
+    if (found_ms := following(schedule, last_ms)) >= now_ms - LATE_MS:
+        return found_ms
+    back_ms = LATE_MS
+    while (latest_ms := following(schedule, max(last_ms, now_ms - back_ms))) > now_ms:
+        back_ms *= 2
+    while (next_ms := following(schedule, latest_ms)) <= now_ms:
+        latest_ms = next_ms
+    return latest_ms

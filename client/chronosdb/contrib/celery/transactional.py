@@ -1,0 +1,31 @@
+"""Celery tasks that commit with a SQL transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from chronosdb.contrib import outbox
+from chronosdb.contrib.celery.diversion import Diversion, diverted
+from chronosdb.contrib.celery.names import GROUP
+from chronosdb.contrib.celery.queues import RETENTION_MS
+from chronosdb.contrib.outbox.creation import creation_header
+from chronosdb.contrib.outbox.sql import adapt
+
+
+@contextmanager
+def through_outbox(connection: object) -> Iterator[None]:
+    """Write the tasks that the block sends to the SQL outbox, in the transaction of `connection`.
+
+    Raises:
+        TypeError: the outbox does not support the connection; see `outbox.publish`.
+    """
+    adapt(connection)
+
+    def publish(topic: str, *, meta: dict[str, Any], **event: Any) -> None:
+        header = creation_header(GROUP, RETENTION_MS)
+        outbox.publish(connection, topic, meta=meta | header, **event)
+
+    with diverted(Diversion(publish, is_offline=True)):
+        yield

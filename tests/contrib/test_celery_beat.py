@@ -1,0 +1,168 @@
+"""The beat scheduler that several processes run at once."""
+
+from __future__ import annotations
+
+import datetime as dt
+from contextlib import ExitStack
+from itertools import pairwise
+
+import pytest
+from celery import Celery
+from celery.exceptions import ImproperlyConfigured
+from celery.schedules import BaseSchedule, crontab, schedule
+
+from chronosdb.client.sync import connect
+from chronosdb.contrib.celery import Scheduler
+from chronosdb.contrib.celery.names import uuid_of
+from chronosdb.contrib.celery.occurrences import following, upcoming
+from tests.contrib.celery_support import Site, close_clients, until
+
+pytestmark = pytest.mark.slow
+
+HOUR_MS = 3_600_000
+
+
+def ms(text: str) -> int:
+    return int(dt.datetime.fromisoformat(text).timestamp() * 1000)
+
+
+@pytest.fixture
+def db(server):
+    with connect(server) as client:
+        yield client
+    close_clients(server)
+
+
+class Beat(Scheduler):
+    """A scheduler whose clock the test sets."""
+
+    now_ms = 0
+
+    def _now_ms(self):
+        return self.now_ms
+
+    def run_at(self, now_ms):
+        self.now_ms = now_ms
+        while not self.tick():
+            pass
+
+
+@pytest.fixture
+def beats(server, name):
+    """Return a function that starts a scheduler at some time. The entry "e" is hourly."""
+    with ExitStack() as stack:
+
+        def start(now_ms, every=3600, **settings):
+            app = stack.enter_context(
+                Celery(broker=f"chronos://{server}/{name}", set_as_current=False)
+            )
+            entries = {"e": {"task": "t", "schedule": every}}
+            app.conf.update(beat_schedule=entries, result_expires=None, **settings)
+            stack.callback((beat := Beat(app)).close)
+            beat.run_at(now_ms)
+            return beat
+
+        yield start
+
+
+@pytest.fixture
+def start_ms():
+    return int(dt.datetime.now(dt.UTC).timestamp() * 1000) // HOUR_MS * HOUR_MS
+
+
+def sent(db, name, times_ms):
+    """Wait for as many tasks as there are times, and tell whether they are those occurrences."""
+    wanted = [uuid_of(f"{name}.celery__beat/e/{one}") for one in times_ms]
+    until(lambda: len(list(db.replay(f"{name}.celery"))) >= len(wanted))
+    return [event.message_id for event in db.replay(f"{name}.celery")] == wanted
+
+
+def test_schedulers_that_started_at_different_times_send_each_occurrence_once(
+    db, name, beats, start_ms
+):
+    first, second = beats(start_ms + 5), beats(start_ms + 70_000)
+    for hour in (1, 2):
+        first.run_at(start_ms + hour * HOUR_MS)
+        second.run_at(start_ms + hour * HOUR_MS + 900)
+    assert sent(db, name, [start_ms + HOUR_MS, start_ms + 2 * HOUR_MS])
+    assert len(list(db.replay(f"{name}.celery__beat"))) == 3
+
+
+def test_only_the_last_occurrence_is_made_up_after_all_were_down(db, name, beats, start_ms):
+    beats(start_ms + 5)
+    for _ in range(2):
+        beats(start_ms + 5 * HOUR_MS + 600_000)
+    assert sent(db, name, [start_ms + 5 * HOUR_MS])
+
+
+def test_a_crontab_is_not_made_up_past_its_starting_deadline(db, name, beats, start_ms):
+    beat = beats(start_ms + 5, crontab(minute=0), beat_cron_starting_deadline=300)
+    beat.run_at(start_ms + HOUR_MS + 301_000)
+    beat.run_at(start_ms + 2 * HOUR_MS + 299_000)
+    assert sent(db, name, [start_ms + 2 * HOUR_MS])
+
+
+def test_what_cannot_work_is_refused_at_the_start(beats):
+    with pytest.raises(ImproperlyConfigured, match="entry 'e' cannot be computed"):
+        beats(0, BaseSchedule())
+    with pytest.raises(ImproperlyConfigured, match="chronos://"):
+        Scheduler(Celery(broker="memory://", set_as_current=False))
+
+
+@pytest.mark.parametrize(
+    ("rule", "after", "expected"),
+    [
+        (schedule(90), "2030-01-01T00:01:30Z", "2030-01-01T00:03:00Z"),
+        (schedule(86400, relative=True), "2030-03-30T23:00:00Z", "2030-03-31T22:00:00Z"),
+        (crontab(minute="*/15"), "2030-01-01T00:14:59.999Z", "2030-01-01T00:15:00Z"),
+        (crontab(minute=0, hour=9), "2030-03-30T08:00:00Z", "2030-03-31T07:00:00Z"),
+        (crontab(minute=0, hour=9), "2030-10-26T07:00:00Z", "2030-10-27T08:00:00Z"),
+        (crontab(0, 0, day_of_month=29, month_of_year=2), "2030-01-01T00:00Z", "2032-02-28T23:00Z"),
+    ],
+)
+def test_occurrences_are_in_the_applications_zone(rule, after, expected):
+    rule.app = app = Celery(set_as_current=False)
+    app.conf.timezone = "Europe/Berlin"
+    assert following(rule, ms(after)) == ms(expected)
+
+
+@pytest.mark.parametrize("start", ["2030-03-30T22:00Z", "2030-10-26T22:00Z"])
+def test_a_crontab_moves_forward_through_a_change_of_the_clocks(start):
+    app = Celery(set_as_current=False)
+    app.conf.timezone = "Europe/Berlin"
+    for rule in (crontab(minute="*/20", app=app), crontab(minute=30, hour=2, app=app)):
+        times = range(ms(start), ms(start) + 6 * HOUR_MS, 600_000)
+        assert all(following(rule, one) > one for one in times)
+
+
+def test_recent_occurrences_are_all_due_and_of_old_ones_the_last():
+    assert upcoming(schedule(1), 1_000_000, 1_030_500) == 1_001_000
+    assert upcoming(schedule(1), 1_000_000, 9_000_000_500) == 9_000_000_000
+
+
+@pytest.mark.soak
+def test_three_processes_that_are_killed_in_turn_send_100_occurrences_once(
+    server, db, name, tmp_path
+):
+    site = Site(
+        f"chronos://{server}/{name}",
+        tmp_path,
+        beat_scheduler="chronosdb.contrib.celery:Scheduler",
+        result_expires=None,  # Otherwise Celery adds an entry of its own.
+        beat_schedule={"e": {"task": "record", "schedule": 0.1, "args": ["tick"]}},
+    )
+    db.create_topic(topic := f"{name}.celery")
+    with ExitStack() as stack:
+        processes = [stack.enter_context(site.command("beat")) for _ in range(3)]
+        for turn in range(4):
+            until(lambda turn=turn: len(list(db.replay(topic))) >= 25 * (turn + 1), timeout_s=90)
+            processes[turn].kill()
+            if turn < 3:
+                processes.append(stack.enter_context(site.command("beat")))
+    first_ms, *times_ms = (int(one.payload) for one in db.replay(f"{name}.celery__beat"))
+    events = list(db.replay(topic))[:100]
+    assert len(events) == 100
+    assert 0 < times_ms[0] - first_ms <= 100
+    assert {later - earlier for earlier, later in pairwise(times_ms)} == {100}
+    ids = [uuid_of(f"{name}.celery__beat/e/{one}") for one in times_ms]
+    assert [event.message_id for event in events][: len(ids)] == ids[:100]
