@@ -23,6 +23,28 @@ class RecordedSubscription:
         self._inner = inner
         self._place = {"topic": topic, "group": group}
         self._member = member
+        self._record_returns()
+
+    def _record_returns(self) -> None:
+        """Record the events that the client returns unread, which no public call shows."""
+        inbox = self._inner._inbox
+        release, release_from = inbox.release, inbox._release_from
+
+        def saw(chunk, indices):
+            if positions := [chunk.positions[index] for index in indices]:
+                seen = {**self._place, "partition": chunk.partition, "position": positions}
+                self._db.recorder.saw("returned", seen, self._member)
+
+        def recorded_release(chunk, indices, cause):
+            if cause == "unstarted":
+                saw(chunk, indices := list(indices))
+            release(chunk, indices, cause)
+
+        def recorded_release_from(chunk, start):
+            saw(chunk, range(start, chunk.end))
+            release_from(chunk, start)
+
+        inbox.release, inbox._release_from = recorded_release, recorded_release_from
 
     def __aiter__(self) -> Self:
         return self

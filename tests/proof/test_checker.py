@@ -98,7 +98,7 @@ async def test_a_log_trimmed_by_retention_passes(clock: MockClock) -> None:
                 if n == 60:
                     await db.cancel("t", "far0")
                 await trio.sleep(10)
-            await trio.sleep(15)  # Between two retention checks, which could overtake the replay.
+            await _after_a_retention_pass(node)  # The next one could overtake the replay.
             nursery.cancel_scope.cancel()
         assert [event async for event in db.replay("t", by="fired")]
         recorder.saw("drained", {"topic": "t", "groups": ["g"]})
@@ -110,6 +110,13 @@ async def test_a_log_trimmed_by_retention_passes(clock: MockClock) -> None:
     assert verdict.judged["I2"]["carried events"] > 0
     [begin] = [line.seen for line in lines if line.seen and line.seen.get("what") == "begin"]
     assert begin["offset"] > 100
+
+
+async def _after_a_retention_pass(node: Broker) -> None:
+    [trimmer] = [one.trimmer for one in node.node.mode.partition_manager.open_partitions()]
+    checked_ms = trimmer.checked_ms
+    while trimmer.checked_ms == checked_ms or trimmer.passing.locked():  # noqa: ASYNC110 - polls
+        await trio.sleep(0.1)
 
 
 async def _consume_all(db: Recorded) -> None:

@@ -9,6 +9,7 @@ import trio
 from chronosdb.client import Event, InvalidArgument, RetentionWarning
 from chronosdb.node.partition.trimming import compaction, trimmer
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer
+from chronosdb.node.replication.messages import Trust
 from tests.crash.partition_script import PartitionScript
 from tests.node.backup.support import source
 from tests.node.groups.test_erasure import CANARY, finished, holders
@@ -259,6 +260,23 @@ async def test_compaction_and_erasure_among_crashes(autojump_clock, seed):
     await compact_among_crashes(autojump_clock, seed)
 
 
+async def until_all_are_witnesses(nodes):
+    """Wait until any node may be killed: one that has just returned may be copying the whole log."""
+
+    def is_level():
+        replicas = [one for node in nodes.running for one in node.mode.replica_manager.replicas()]
+        ends = {(one.identity, one.log and one.log.end_lsn) for one in replicas}
+        return len(ends) == len({one.identity for one in replicas}) and all(
+            one._context.fences.trust(one.identity.directory) is Trust.WITNESS
+            and len(one.assignment.isr) == len(nodes.running)
+            for one in replicas
+        )
+
+    with trio.fail_after(60):
+        while not is_level():  # noqa: ASYNC110 - polls
+            await trio.sleep(0.05)
+
+
 async def compact_among_crashes(clock, seed):
     """Update and erase keys while nodes lose power; each replica must have the last values."""
     rng, values = Random(seed), {}
@@ -290,7 +308,7 @@ async def compact_among_crashes(clock, seed):
                 await trio.sleep(rng.random() * 2)
         await finished(db)
         for n, node in enumerate(nodes.running):
-            await trio.sleep(3)  # A node that has just returned may be copying the whole log.
+            await until_all_are_witnesses(nodes)
             await node.kill()
             for found in (await rows(db), await consumed(db, f"g{n}")):
                 assert {row[2]: row[3] for row in found} == values

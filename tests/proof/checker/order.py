@@ -117,9 +117,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     """Check that a group's first deliveries are sent in position order.
 
     A position is excused if a disturbance after it fired may have hidden its real first delivery,
-    which could have been in flight to a disconnected member or returned unread. In a shared group,
-    an event that waited in one member's buffer may also have moved to another. After the node's
-    clock stepped back, a client may take an event for expired and return it unread.
+    which could have been in flight to a disconnected member. It is also excused if a member returned
+    that very position unread: to share its buffer, or because it took the event for expired.
     """
     first = first_times(rows)
     overtaken = np.zeros(len(first), dtype=np.bool_)
@@ -130,12 +129,9 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     excused = overtaken & disturbed(
         disturbances(case, number, group), fired_ms - case.tables.slack_ms(), first["t"]
     )
-    if _is_shared(case, number, group):
-        excused |= overtaken & (first["sent_ms"] + case.tables.slack_ms() > fired_ms)
-    if (log := case.logs.get(number)) is not None:
-        held, expires = log.events.holds(first["offset"]), np.full(len(first), NONE)
-        expires[held] = log.events.expires[log.events.at(first["offset"][held])]
-        excused |= overtaken & (expires != NONE) & (expires >= case.first_step_back_ms())
+    returned_t = _returned(case, number, group)
+    for i in np.flatnonzero(overtaken & ~excused).tolist():
+        excused[i] = returned_t.get(int(first["position"][i]), NEVER) <= first["t"][i]
     verdict.judge("I6", "first deliveries", int((~excused).sum()))
     verdict.judge("I6", "excused by a loss", int(excused.sum()))
     verdict.violate_rows(
@@ -149,12 +145,16 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     )
 
 
-def _is_shared(case: Case, log: int, group: int) -> bool:
-    """Return whether several members joined a group in shared or fair mode."""
-    topic = case.tables.topics.all[case.tables.log_topic(log)]
-    wanted = {"topic": topic, "group": case.tables.groups.all[group]}
-    joins = (one.args for one in case.tables.asked("join") if wanted.items() <= one.args.items())
-    return sum(args["mode"] in {"shared", "fair"} for args in joins) > 1
+def _returned(case: Case, log: int, group: int) -> dict[int, int]:
+    """Return when each position was first returned to a group from a member's buffer."""
+    tables, times = case.tables, dict[int, int]()
+    for one in tables.seen("returned"):
+        seen = one.seen
+        is_own = tables.log(seen["topic"], seen["partition"]) == log
+        if is_own and seen["group"] == tables.groups.all[group]:
+            for position in seen["position"]:
+                times.setdefault(position, one.t_ns)
+    return times
 
 
 def disturbed(found_at: list[tuple[int, int]], since_ms: Int64s, until_t: Int64s) -> Mask:

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 import numpy as np
 
 from tests.proof.checker.case import Case
@@ -31,16 +33,22 @@ def _check_read(case: Case, one: Operation, partition: int, low: int, verdict: V
     """Check that a returned cursor matches the log at some point during the request."""
     number = case.tables.log(one.args["topic"], partition)
     log = case.logs.get(number)
-    if log is None or log.first_offset or log.first_position:
+    if log is None:
         return
     least, most = case.brackets[number].reach(one.call.t_ns, one.t_ret, one.wall_ret)
     lives = log.lives.get(case.tables.groups.number(one.args["group"]), [])
     possible = [life for life in lives if life.line <= most and life.until_line > least]
-    # Line 0: retention has deleted the group's creation, even if no event went with it.
-    if not possible or possible[0].line == 0:
+    if not possible:
         return
-    verdict.judge("I7", "cursors read", 1)
     wanted = [(life.low(least), life.low(most)) for life in possible]
+    stated = log.parts.stated["line"]
+    # Retention has deleted the log's start. Line 0 means the group's creation went with it.
+    if len(stated) and least < (lives[0].line or stated[0]):
+        if any(reset.t_ret > one.call.t_ns for reset in _resets(case, one)):
+            return  # The cursor that was read may have left no trace.
+        if not lives[0].line:  # The snapshot came later, so it gives only an upper bound.
+            wanted[0] = (0, wanted[0][1])
+    verdict.judge("I7", "cursors read", 1)
     if not any(lowest <= low <= highest for lowest, highest in wanted):
         verdict.violate(
             "I7",
@@ -50,14 +58,16 @@ def _check_read(case: Case, one: Operation, partition: int, low: int, verdict: V
         )
 
 
+def _resets(case: Case, read: Operation) -> Iterator[Operation]:
+    """Yield the requests that may have moved back the cursor of the group that `read` asks for."""
+    place = read.args["topic"], read.args["group"]
+    for one in (*case.tables.asked("reset_group"), *case.tables.asked("delete_group")):
+        if (one.args["topic"], one.args["group"]) == place and not one.args.get("dry_run"):
+            yield one
+
+
 def _check_monotone(case: Case, reads: list[Operation], verdict: Verdict) -> None:
     """Check that successive cursor reads never decrease, unless the group was reset."""
-    resets = [
-        one
-        for f in ("reset_group", "delete_group")
-        for one in case.tables.asked(f)
-        if not one.args.get("dry_run")
-    ]
     #: The highest read per (topic, group, partition), as (return time, cursor, line).
     last: dict[tuple[str, str, int], tuple[int, int, int]] = {}
     for one in sorted(reads, key=lambda read: read.t_ret):
@@ -66,10 +76,7 @@ def _check_monotone(case: Case, reads: list[Operation], verdict: Verdict) -> Non
             t_ret, before, line = last.get(place, (NONE, low, 0))
             verdict.judge("I7", "cursors compared", int(t_ret != NONE))
             free = any(
-                (reset.args["topic"], reset.args["group"]) == place[:2]
-                and reset.t_ret > t_ret
-                and reset.call.t_ns < one.t_ret
-                for reset in resets
+                reset.t_ret > t_ret and reset.call.t_ns < one.t_ret for reset in _resets(case, one)
             )
             if low < before and t_ret < one.call.t_ns and not free:
                 verdict.violate(
