@@ -38,6 +38,13 @@ groups:
           severity: critical
         annotations:
           summary: "A write to a node's disk has not returned. Run `chronos cluster status` for details."
+      - alert: ChronosDBPartitionStalled
+        expr: max without (instance, worker) (chronosdb_problem{kind="partition_stalled"}) > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "A partition has work and commits nothing. Run `chronos cluster status` for details."
       - alert: ChronosDBDiskFull
         expr: max without (instance, worker) (chronosdb_problem{kind="disk_full"}) > 0
         for: 1m

@@ -48,6 +48,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--sick-disks", is_flag=True, help="Hang and slow disks in all seeds, not every fifth."
 )
+@click.option(
+    "--slow-nodes", is_flag=True, help="Inject only slow reads and CPU limits, and check progress."
+)
 def main(
     *,
     seed: int | None,
@@ -62,6 +65,7 @@ def main(
     withdrawals: bool,
     controls: bool,
     sick_disks: bool,
+    slow_nodes: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
@@ -74,6 +78,7 @@ def main(
         withdrawals=withdrawals,
         controls=controls,
         sick_disks=sick_disks,
+        slow_nodes=slow_nodes,
     )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
@@ -88,7 +93,7 @@ def main(
     total = campaign(range(int(first), int(last) + 1), jobs, float(share) / 100, run_one, console)
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
     options += " --withdrawals" * withdrawals + " --controls" * controls
-    options += " --sick-disks" * sick_disks
+    options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

@@ -10,8 +10,9 @@ from functools import partial
 from random import Random
 from typing import Final, final
 
-from chronosdb.node.integrity.journal import JournalKeeper, inspect_journal, refuse_loss
+from chronosdb.node.integrity.journal import JournalKeeper, inspect_journal
 from chronosdb.node.integrity.quarantine import move_aside
+from chronosdb.node.integrity.standalone import JournalDamaged
 from chronosdb.node.integrity.watermarks import Watermarks
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import DataDir, Draft, Log, LogMissing, Point, Record, with_journal
@@ -31,8 +32,13 @@ _WATCHED: Final = 50
 
 
 def _replay(disk: MemoryDisk) -> JournalKeeper:
+    """Replay as a cluster node does, whose logs may be replaced."""
+
+    def refuse(_logs: object, why: str) -> None:
+        raise JournalDamaged(why)
+
     keeper = JournalKeeper(disk, DATA, Watermarks(disk, DATA.watermarks))
-    keeper.replay(partial(refuse_loss, DATA))
+    keeper.replay(refuse)
     return keeper
 
 
@@ -77,7 +83,8 @@ class JournalScript:
         if self._journal.is_low:
             self._journal.reserve()
         for log in chosen:
-            assert self._journal.accepts(log, sizes[log])
+            assert log.can_stage(sizes[log])
+            assert self._journal.has_room(sizes[log])
             self._expected[log.directory].written += self._stage(log, groups[log])
         self._journal.commit()
 

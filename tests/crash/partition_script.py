@@ -8,15 +8,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
-from functools import partial
 from random import Random
 from typing import Final, final
 
 import trio
 from trio.testing import MockClock
 
-from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
-from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.integrity.journal import JournalKeeper
+from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
@@ -24,7 +23,7 @@ from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.stored.reader import EventReader
 from chronosdb.node.partition.stored.records import Kind, RetryRow, SettleReason, read_batch
 from chronosdb.node.partition.trimming.limits import RetentionLimits
-from chronosdb.node.partition.views.state import PartitionState, durable_lsn
+from chronosdb.node.partition.views.state import PartitionState, acknowledged_lsn
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
@@ -318,7 +317,7 @@ class PartitionScript:
         disk.mkdir(DATA.partitions)
         _replayed(disk)
         part = store.namespaced(IDENTITY.log_id)
-        trusted = durable_lsn(part, IDENTITY.log_id)
+        trusted = acknowledged_lsn(part, IDENTITY.log_id)
         log = Log.open(disk, DIRECTORY, LOG, log_id=IDENTITY.log_id, durable_lsn=trusted)
         state = PartitionState(log, IDENTITY.log_id, part, now_ms)
         state.recover()
@@ -327,9 +326,9 @@ class PartitionScript:
 
 def _replayed(disk: MemoryDisk) -> JournalKeeper:
     """Replay the journal as a starting node does. A crash must never look like damage."""
-    keeper = JournalKeeper(disk, DATA, Watermarks(disk, DATA.watermarks))
-    keeper.replay(partial(refuse_loss, DATA))
-    return keeper
+    guard = StandaloneGuard(disk, DATA)
+    guard.replay_journal()
+    return guard.keeper
 
 
 _Action = Callable[[PartitionScript, Partition], None]

@@ -195,7 +195,7 @@ class FakeClock:
 
 
 class SyncDelay:
-    """Delays the fsyncs of processes, through a preloaded library that reads the delay from a file."""
+    """Delays the fsyncs and reads of processes, through a preloaded library and files of delays."""
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -213,14 +213,19 @@ class SyncDelay:
         """Return the command prefix that runs a program with the delay called `name`."""
         # Keeps a library that an outer prefix has preloaded.
         script = 'LD_PRELOAD="$0 $LD_PRELOAD" exec "$@"'
-        variable = f"SYNC_DELAY_FILE={self._directory / name}"
-        return ("env", variable, "sh", "-c", script, str(self._library))
+        path = self._directory / name
+        variables = f"SYNC_DELAY_FILE={path}", f"READ_DELAY_FILE={path}.reads"
+        return ("env", *variables, "sh", "-c", script, str(self._library))
 
     def set(self, name: str, seconds: float) -> None:
         """Set the duration of each fsync, also of those under way."""
         other = self._directory / f"{name}.new"
         other.write_text(str(round(1000 * seconds)))
         other.rename(self._directory / name)
+
+    def set_reads(self, name: str, seconds: float) -> None:
+        """Set the duration of each read of a log."""
+        self.set(f"{name}.reads", seconds)
 
 
 def _library() -> Path | None:

@@ -28,6 +28,8 @@ _SYNCS: Final = frozenset({"fdatasync", "fsync_dir"})
 _SLOW_CALLS: Final = _SYNCS | {"pwrite"}
 #: The fraction of other disk calls that take time.
 _SLOW_READS: Final = 0.02
+#: The fraction of the event loop's reads that a CPU limit interrupts.
+_THROTTLED_READS: Final = 0.5
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,6 +65,8 @@ class Computer(Machine):
         self.disk_factor = 1.0
         #: Until this time, each fsync takes `sync_s`. With infinity, every disk call hangs.
         self.sick_until_s = self.sync_s = 0.0
+        #: How long every read takes; and how long a CPU limit stops the process, which stalls some.
+        self.read_s = self.throttled_s = 0.0
         #: The number of times the node was started.
         self.lives = 0
         self._around = around
@@ -127,10 +131,12 @@ class Computer(Machine):
         """Stall all of the event loop's reads on a hung disk, and some on a slow one."""
         if self.sync_s == inf:
             return self._disk_delay_s("pread")
+        if self.read_s or (self.throttled_s and self._around.disk_rng.random() < _THROTTLED_READS):
+            return self.read_s or self.throttled_s
         return 0.02 if self.sync_s and self._around.disk_rng.random() < _SLOW_READS else 0.0
 
     def _is_instant(self) -> bool:
-        return not (self._around.disk_s or self.sync_s)
+        return not (self._around.disk_s or self.sync_s or self.read_s)
 
     def _disk_called(self, call: str, details: tuple[object, ...]) -> None:
         self._around.trace.note(call, *details)
@@ -139,6 +145,8 @@ class Computer(Machine):
     def _disk_delay_s(self, call: str) -> float:
         if self.sync_s and (call in _SYNCS or self.sync_s == inf):
             return max(0.0, min(self.sync_s, self.sick_until_s - self._around.clock.current_time()))
+        if self.read_s and call == "pread":
+            return self.read_s
         rng = self._around.disk_rng.random()
         if call not in _SLOW_CALLS and rng > _SLOW_READS:
             return 0.0

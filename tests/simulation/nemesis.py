@@ -14,7 +14,9 @@ from tests.simulation.clients import Actor
 from tests.simulation.computer import Computer
 from tests.simulation.cuts import cut_between
 from tests.simulation.network import Link
+from tests.simulation.short_log import shorten_log
 from tests.simulation.sick_disk import SickDisk
+from tests.simulation.slow_node import SlowNode
 from tests.simulation.supervisor import DISK_CAPACITY, Supervisor
 from tests.simulation.world import World
 
@@ -60,6 +62,8 @@ class Nemesis:
             "log corrupted": bad_disk.corrupt,
             "disk slow": self._disk_slow,
             "disk sick": SickDisk(self._world, self.supervisors).strike,
+            "node slow": SlowNode(self._world, self.supervisors).strike,
+            "log shortened": lambda: shorten_log(self._world, self._any(), self._rng),
             "connection broken": self._break_connection,
             "link blocked": self._block_link,
             "link slow": self._slow_link,

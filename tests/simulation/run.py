@@ -28,7 +28,7 @@ from tests.simulation.operator import Operator
 from tests.simulation.pipeline import Feeder, Stage
 from tests.simulation.schedule_client import ScheduleClient
 from tests.simulation.steerer import Steerer
-from tests.simulation.swarm import SICK_DISK, Swarm, steered, swarm
+from tests.simulation.swarm import SICK_DISK, SLOW_NODE, Swarm, steered, swarm
 from tests.simulation.trace import EndlessRun, Trace
 from tests.simulation.traces import Tracer
 from tests.simulation.world import TOPIC, World
@@ -71,6 +71,7 @@ def run(
     withdrawals: bool = False,
     controls: bool = False,
     sick_disks: bool = False,
+    slow_nodes: bool = False,
 ) -> Result:
     """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
@@ -88,6 +89,8 @@ def run(
             config = steered(config, seed) if controls else config
             if sick_disks:
                 config = replace(config, faults={**config.faults, SICK_DISK: trouble_s / 10})
+            if slow_nodes:
+                config = replace(config, faults={SLOW_NODE: trouble_s / 10})
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
         verdict = check(read_history(history.splitlines(keepends=True)))

@@ -139,6 +139,24 @@ class Supervisor:
                 self._look()
                 return
 
+    async def try_start(self, refusal: type[Exception]) -> bool:
+        """Start a standalone node whose files were damaged; return False if it raises `refusal`."""
+        self.saw("start")
+        self._serves = False
+        try:
+            self.computer.launch()
+            await self.computer.settled()
+        except refusal as error:
+            self._world.trace.say("refused to start:", repr(error))
+            await self.computer.kill()
+            return False
+        except _DISK_ERRORS as error:  # Another fault struck meanwhile.
+            self._check_exit([error])
+            await self.computer.kill()
+            return False
+        self._look()
+        return True
+
     async def kill(self) -> None:
         """Kill the process and check durability."""
         await self.end(power=False)

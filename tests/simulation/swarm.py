@@ -50,6 +50,10 @@ BAD_DISK_FAULTS: Final[Mapping[str, float]] = {
 MEDIA_FAULTS: Final[Mapping[str, float]] = {"log corrupted": 4}
 #: This fault lasts up to 13 s even in short runs, so only every fifth seed has it.
 SICK_DISK: Final = "disk sick"
+#: Slow reads or a CPU limit. It lasts 12 s even in short runs, so only every eleventh seed has it.
+SLOW_NODE: Final = "node slow"
+#: Every third standalone seed has it, unless it syncs periodically.
+SHORT_LOG: Final = "log shortened"
 #: Runs shorter than the first limit are compressed, and further below the second. See `_brief`.
 BRIEF_S: Final = 30.0
 VERY_BRIEF_S: Final = 20.0
@@ -214,7 +218,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         hasty=hasty,
         faults=_faults(r, nodes, may_lose=settings["fsync"] == "periodic")
         | _bad_disk_faults(seed, topic)
-        | ({SICK_DISK: 12} if seed % 5 == 3 else {}),
+        | _seeded_faults(seed, may_shorten=nodes == 1 and settings["fsync"] != "periodic"),
         fault_max_s=inf,
         step_max_ms=inf,
         disk_s=r.choice((0, 0.0002, 0.005, 0.08)),
@@ -291,6 +295,15 @@ def _faults(r: Random, nodes: int, *, may_lose: bool) -> dict[str, float]:
         kind: every * r.choice((0.5, 1, 2)) for kind, every in kinds.items() if r.random() < share
     }
     return {kind: every for kind, every in faults.items() if not (may_lose and kind in LOSING)}
+
+
+def _seeded_faults(seed: int, *, may_shorten: bool) -> dict[str, float]:
+    faults = {
+        SICK_DISK: seed % 5 == 3,
+        SLOW_NODE: seed % 11 == 5,
+        SHORT_LOG: may_shorten and seed % 3 == 2,
+    }
+    return {kind: 12 for kind, is_enabled in faults.items() if is_enabled}
 
 
 def _bad_disk_faults(seed: int, topic: Mapping[str, Any]) -> dict[str, float]:

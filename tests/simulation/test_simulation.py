@@ -9,7 +9,7 @@ import pytest
 
 from tests.simulation.run import run
 from tests.simulation.swarm import swarm
-from tests.support.soak import soak_after
+from tests.support.soak import soak, soak_after
 from tests.tidy.repository import ROOT
 
 SEEDS = range(12)
@@ -74,3 +74,18 @@ def test_groups_keep_their_controls(nodes: int, seed: int) -> None:
 def test_a_run_that_ends_between_periodic_fsyncs_loses_nothing() -> None:
     assert swarm(108, 1, 10).settings["fsync_interval_ms"] == 2000
     assert run(108, trouble_s=10).violations == ()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("nodes", "seed"), [(1, 2), soak(3, 1)])
+def test_a_node_with_slow_reads_makes_progress(nodes: int, seed: int) -> None:
+    result = run(seed, trouble_s=4, nodes=nodes, slow_nodes=True)
+    assert result.violations == ()
+    assert {"reads slow", "I26 checked"} <= result.faults.keys()
+
+
+@pytest.mark.slow
+def test_a_standalone_node_refuses_a_shortened_log() -> None:
+    result = run(14, trouble_s=10)
+    assert result.violations == ()
+    assert "I14 checked" in result.faults

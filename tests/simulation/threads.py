@@ -16,7 +16,7 @@ from typing import Any, Final, TypeVar, TypeVarTuple, final
 
 import trio
 
-from chronosdb.node.runtime.loop_reads import ReadStalled
+from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.testing.memory_disk import PowerCut
 from tests.simulation.leaping_clock import sleep
 
@@ -78,11 +78,16 @@ class SteppedThreads:
 
     run_urgent = run_inline
 
-    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    def read_briefly(self, read: Callable[[], None]) -> None:
         """Make a read at once, unless `stall_s` says that it has to wait."""
         if stall_s := self.stall_s():
-            raise ReadStalled(partial(sleep, stall_s))
-        return function(*args)
+            raise ReadNeeded(partial(self._complete_read, read, stall_s))
+        read()
+
+    async def _complete_read(self, read: Callable[[], None], stall_s: float) -> None:
+        self._need_process()
+        read()  # First, so that the result is as old as it can be when it is used.
+        await sleep(stall_s)
 
     def on_disk_call(self, call: str) -> None:
         """Pause the running worker, if any. The disk calls this before each operation."""

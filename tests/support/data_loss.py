@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final
 
+from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.raft.disk import record
 from chronosdb.testing.machine import DATA_DIR, Machine
 from chronosdb.testing.memory_disk import MemoryDisk
@@ -12,6 +13,14 @@ from chronosdb.wal import DataDir, layout
 from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 
 COMMIT_JOURNAL: Final = DataDir(DATA_DIR).journal
+
+
+def accept_loss(machine: Machine) -> list[str]:
+    """Do what `chronos log replay --accept-loss` does, and return the losses that it names."""
+    losses: list[str] = []
+    guard = StandaloneGuard(machine.disk, DataDir(DATA_DIR))
+    guard.replay_journal(lambda _logs, why: losses.append(why))
+    return [*losses, *guard.accept_loss(machine.views.store)]
 
 
 def segment_files(disk: MemoryDisk, directory: str) -> list[str]:

@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import partial
 from typing import final
 
-from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
-from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import Kind
@@ -30,8 +28,7 @@ def open_log(disk: Disk, partition: PartitionId = FIRST) -> Log:
 def empty_journal(disk: Disk, path: str = DATA_DIR) -> None:
     """Replay a killed node's journal, so that its log files are the only copy of their records."""
     data_dir = DataDir(path)
-    keeper = JournalKeeper(disk, data_dir, Watermarks(disk, data_dir.watermarks))
-    keeper.replay(partial(refuse_loss, data_dir))
+    StandaloneGuard(disk, data_dir).replay_journal()
 
 
 @final

@@ -23,7 +23,6 @@ SEAMS = {
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
     "node/chronosdb/node/runtime/streams.py": "the node's sockets",
     "node/chronosdb/node/runtime/threads.py": "the node's threads",
-    "node/chronosdb/node/runtime/same_cpu.py": "the CPU on which a thread wakes",
     "node/chronosdb/node/runtime/loop_reads.py": "which thread may abandon its reads",
     "node/chronosdb/node/runtime/watched_views.py": "the lock of an abandoned read",
     "node/chronosdb/testing/random_source.py": "seeded randomness for tests",

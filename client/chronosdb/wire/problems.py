@@ -19,6 +19,7 @@ class ProblemKind(Enum):
     NO_LEADER = "critical", "1m", "A partition has no serving leader."
     NO_QUORUM = "critical", "1m", "A partition has too few reachable replicas to commit."
     DISK_STALLED = "critical", "1m", "A write to a node's disk has not returned."
+    PARTITION_STALLED = "critical", "1m", "A partition has work and commits nothing."
     DISK_FULL = "critical", "1m", "A node's free space is down to its disk reserve."
     CORRUPT_LOG = "critical", "5m", "A log has corruption that has not been repaired."
     QUARANTINED_RECORDS = "critical", "0m", "A node holds quarantined records."

@@ -110,6 +110,8 @@ def run_service(
             cause = f" ({leaf.__cause__})" if leaf.__cause__ is not None else ""
             prefix = f"{worker}: " if worker else ""
             click.echo(f"chronos-node: {prefix}error: {leaf}{cause}", err=True)
+            for note in getattr(leaf, "__notes__", ()):
+                click.echo(note, err=True)
         sys.exit(2 if all(isinstance(leaf, ConfigError) for leaf in leaves) else 1)
 
 

@@ -253,6 +253,9 @@ class MemoryDisk:
     def file_identity(self, path: str) -> str:
         return str(self._inode(path).number)
 
+    def is_redirected(self, path: str) -> bool:  # noqa: ARG002 - this disk has no links or mounts
+        return False
+
     def listdir(self, path: str) -> list[str]:
         self._need_directory(path)
         names = [*self._names, *(self._directories - {"/", "."})]

@@ -4,13 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import TypeVar, TypeVarTuple, final
 
 import trio
 from typing_extensions import override
 
 from chronosdb.node.runtime.environment import Threads
-from chronosdb.node.runtime.loop_reads import ReadStalled
+from chronosdb.node.runtime.loop_reads import ReadNeeded
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -56,10 +57,14 @@ class InlineThreads(Threads):
         return function(*args)
 
     @override
-    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    def read_briefly(self, read: Callable[[], None]) -> None:
+        async def complete(released: trio.Event) -> None:
+            await released.wait()
+            read()
+
         if (held := self._held.get("read_briefly")) is not None:
-            raise ReadStalled(held.wait)
-        return function(*args)
+            raise ReadNeeded(partial(complete, held))
+        read()
 
     @contextmanager
     def held(self, name: str) -> Iterator[None]:

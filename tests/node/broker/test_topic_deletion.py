@@ -10,6 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.client import Conflict, NotFound, Overloaded
+from chronosdb.node.integrity.standalone import DataLost
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
@@ -184,7 +185,8 @@ async def test_partition_directories_survive_the_loss_of_the_metadata(clock: Moc
         for name in node.disk.listdir(f"{DATA_DIR}/raft"):
             node.disk.unlink(f"{DATA_DIR}/raft/{name}")
         node.disk.mkdir(f"{DATA_DIR}/partitions/not-ours")
-        await node.start()
+        with pytest.raises(DataLost, match="the metadata in /data/raft ends"):
+            await node.start()
         assert folders(node) == ["1-0", "2-0", "not-ours"]
 
 

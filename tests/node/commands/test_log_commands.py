@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -13,12 +14,13 @@ import pytest
 from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 from chronosdb.node.integrity.journal import JournalKeeper
-from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.integrity.watermarks import Mark, Watermarks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import remove_partition
 from chronosdb.node.partition.stored import records
 from chronosdb.wal import Log, LogOptions, MemoryKV, OsDisk
 from chronosdb.wal.layout import DataDir
+from chronosdb.wal.segment import SEGMENT_HEADER_BYTES
 from chronosdb.wire import EventBatch, Row, encode_batch
 
 Read = Callable[[], Any]
@@ -305,3 +307,29 @@ def test_replay_refuses_the_directory_of_a_running_node(
         lock.release()
     assert "in use" in capsys.readouterr().err
     assert (killed / "journal").exists()
+
+
+def test_verify_reports_a_log_that_ends_before_its_watermark(
+    killed: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert run(["log", "replay", str(killed)]) == Exit.OK
+    disk, [segment] = OsDisk(), (killed / "partitions/1-0").glob("*.log")
+    used = len(segment.read_bytes().rstrip(b"\0"))
+    marks = Watermarks(disk, DataDir(str(killed)).watermarks)
+    marks.cell(PartitionId("", 1, 0).log_id, Mark.SYNCED_LSN).set(used - SEGMENT_HEADER_BYTES)
+    assert run(["log", "verify", str(killed)]) == Exit.OK
+    os.truncate(segment, used // 2)
+    assert run(["log", "verify", str(killed)]) == Exit.ERROR
+    assert "DAMAGED" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize("name", ["journal", "journal.obsolete"])
+def test_a_symlinked_journal_is_refused_with_the_reason(
+    killed: Path, capsys: pytest.CaptureFixture[str], name: str
+) -> None:
+    (killed / "journal").rename(killed / "elsewhere")
+    (killed / name).symlink_to(killed / "elsewhere")
+    before = files(killed)
+    assert run(["log", "replay", str(killed)]) == Exit.ERROR
+    assert "is a symbolic link or a mount point" in capsys.readouterr().err
+    assert before.items() <= files(killed).items()

@@ -6,8 +6,7 @@ import pytest
 import trio
 
 from chronosdb.node.backup.recover import Condition
-from chronosdb.node.integrity.journal import JournalDamaged, JournalKeeper
-from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.integrity.standalone import JournalDamaged
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.writing import commit_loop
 from chronosdb.raft import FeatureLevel
@@ -19,6 +18,7 @@ from tests.node.metadata.test_feature_level import install
 from tests.support.data_loss import (
     COMMIT_JOURNAL,
     FileCopy,
+    accept_loss,
     corrupt_commit_journal,
     remove,
     segment_files,
@@ -48,11 +48,6 @@ def events_in_files(disk, partition=FIRST):
     """Count the events that a log's own files hold."""
     directory = DATA.partition(partition.directory)
     return Log.open(disk, directory, LogOptions(), log_id=None, writable=False).next_offset
-
-
-def accept_loss(node):
-    keeper = JournalKeeper(node.disk, DATA, Watermarks(node.disk, DATA.watermarks))
-    keeper.replay(lambda _logs, _why: None)
 
 
 def cut(node):

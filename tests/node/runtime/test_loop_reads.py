@@ -1,15 +1,19 @@
 """A read that hangs holds up its caller, but not the event loop."""
 
 import threading
+import time
 from functools import partial
+from random import Random
 
 import pytest
 import trio
 
+from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import ReadStalled, briefly, patiently
+from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly, patiently
 from chronosdb.node.runtime.threads import WorkerThreads
-from chronosdb.wal import LevelKV
+from chronosdb.node.runtime.watched_views import WatchedViews
+from chronosdb.wal import LevelKV, MemoryKV
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 
@@ -22,8 +26,8 @@ async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
     views.write(ROWS)
     assert await patiently(lambda: list(views.scan())) == ROWS
     assert await patiently(views.get_many, keys) == [b"x"] * len(ROWS)
-    disk, get, found = threading.Event(), LevelKV.get, []
-    monkeypatch.setattr(LevelKV, "get", lambda *args: disk.wait(20) and get(*args))
+    disk, get, found = threading.Event(), LevelKV.get_many, []
+    monkeypatch.setattr(LevelKV, "get_many", lambda *args: disk.wait(20) and get(*args))
 
     async def read(key):
         found.append(await patiently(views.get, key))
@@ -32,8 +36,8 @@ async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
         for key in keys[:3]:
             nursery.start_soon(read, key)
         await trio.sleep(0.1)
-        with pytest.raises(ReadStalled):
-            briefly(views.last)
+        with pytest.raises(ReadNeeded):
+            briefly(views.get, keys[-1])
         assert (found, views.last()) == ([], keys[-1])
         disk.set()
     assert found == [b"x"] * 3
@@ -82,3 +86,73 @@ async def test_a_stalled_load_of_timers_loses_none(clock):
             clock.jump(120)
             await trio.sleep(1)
         assert [one.offset for one in await client.drain(1000)] == list(range(300))
+
+
+async def test_a_slow_read_is_made_once(tmp_path, monkeypatch):
+    root = Environment().watched().open_views(str(tmp_path / "views"), 1 << 20)
+    root.write(ROWS)
+    get_many, calls = LevelKV.get_many, []
+
+    def slow(store, keys):
+        calls.append(keys)
+        time.sleep(0.03)
+        return get_many(store, keys)
+
+    monkeypatch.setattr(LevelKV, "get_many", slow)
+    keys = [key for key, _ in ROWS[:3]]
+    assert await patiently(lambda: list(map(root.get, keys))) == [b"x"] * 3
+    assert calls == [[key] for key in keys]
+    root.close()
+
+
+def stalling_views():
+    """Return a store whose every read needs a wait, and the list of those waits."""
+    waits = []
+
+    def stall(read):
+        async def complete():
+            waits.append(read())
+
+        raise ReadNeeded(complete)
+
+    return WatchedViews(MemoryKV(), DiskWatch(stall)), waits
+
+
+@pytest.mark.parametrize("seed", range(30))
+async def test_a_kept_read_is_never_older_than_a_write(seed):
+    rng, (root, _) = Random(seed), stalling_views()
+    views, keys = root.namespaced(b"p"), [bytes([n]) for n in range(12)]
+    views.write((key, b"old") for key in keys[::2])
+    writes = iter(range(6))
+
+    def write():
+        if (number := next(writes, None)) is None:
+            return
+        store, prefix = rng.choice([(views, b""), (root, b"p")])
+        low, high = (prefix + key for key in sorted(rng.sample(keys, 2)))
+        rng.choice(
+            [
+                lambda: store.write([(low, b"%d" % number)]),
+                lambda: store.write((), [low]),
+                lambda: store.delete_range(low, high),
+                lambda: store.delete_range(high),
+            ]
+        )()
+
+    def read():
+        return views.get(keys[2]), list(views.scan(keys[1])), views.get_many(keys[5:9])
+
+    assert await patiently(read, resumed=write) == read()
+
+
+async def test_writes_to_other_rows_cost_a_reader_nothing():
+    root, waits = stalling_views()
+    views = root.namespaced(b"p")
+    views.write(ROWS)
+
+    def write():
+        views.write([ROWS[500]], [ROWS[600][0]])
+        root.namespaced(b"q").delete_range(b"")
+
+    await patiently(lambda: (views.get(ROWS[0][0]), next(views.scan())), resumed=write)
+    assert len(waits) == 2

@@ -5,7 +5,9 @@ from __future__ import annotations
 import shutil
 import signal
 import subprocess
+import sys
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -16,6 +18,7 @@ import trio
 from chronosdb.client import connect
 from chronosdb.wal import DataDir
 from tests.process.faults_machine import Ext4, FakeClock, Namespace, SyncDelay, missing_tracer
+from tests.process.harness import NodeDied
 from tests.process.load.members import unreliable
 from tests.process.load.stage import Stage
 from tests.process.load.world import ORDERED, SHARED, TOPIC
@@ -28,8 +31,11 @@ _STOPPED_S_MAX: Final = 30.0
 _IN_SYNC_S_MAX: Final = 600.0
 #: Time allowed for a node with a sick disk to step aside (I22).
 _ASIDE_S: Final = 10.0
+#: A slow node must acknowledge a publish that began this far into its fault.
+_SLOW_S: Final = 5.0
+_SHORTENED_BYTES_MIN: Final = 4096
 #: The faults that need a `SyncDelay`.
-SICK_DISK: Final = frozenset({"hang", "crawl", "crawl-all"})
+SICK_DISK: Final = frozenset({"hang", "crawl", "crawl-all", "slow-reads"})
 
 
 async def _kill(stage: Stage) -> None:
@@ -146,6 +152,72 @@ async def _crawl_all_disks(stage: Stage) -> None:
         await trio.sleep(pause_s)
     if (after := await _leaders(stage)) != before:
         stage.problems.append(f"leaders and epochs changed on equal disks: {before} to {after}")
+
+
+async def _slow_reads(stage: Stage) -> None:
+    """Make every read of a node's logs take 100 ms; it must go on committing (cc)."""
+    delay = stage.cluster.sync_delay
+    assert delay is not None
+    delay.set_reads(name := stage.victim(), 0.1)
+    await _require_progress(stage, f"every read of {name} took 100 ms")
+    delay.set_reads(name, 0)
+
+
+async def _throttle(stage: Stage) -> None:
+    """Give a node a quarter of a CPU, as a container's limit does; it must go on committing."""
+    node = stage.cluster[name := stage.victim()]
+
+    async def limit() -> None:
+        while True:
+            await trio.sleep(0.025)
+            node.pause()
+            try:
+                await trio.sleep(0.075)
+            finally:
+                node.resume()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(limit)
+        await _require_progress(stage, f"{name} had a quarter of a CPU")
+        nursery.cancel_scope.cancel()
+
+
+async def _require_progress(stage: Stage, fault: str) -> None:
+    await trio.sleep(_SLOW_S)
+    since_s = trio.current_time()
+    await stage.pulse.wait_for_success(since_s)
+    if not any(at_s >= since_s for at_s, _ in stage.pulse.beats):
+        stage.problems.append(f"no publish was acked while {fault}")
+
+
+async def _shorten_log(stage: Stage) -> None:
+    """kill -9 the node and cut a log. It must refuse to start until the file is put back."""
+    name = stage.victim()
+    node = stage.process(name)
+    await stage.crash(name)
+    data_dir = DataDir(str(node.data_dir))
+    # Half a minute without writes also leaves the records in their logs alone.
+    await trio.run_process(
+        [Path(sys.executable).with_name("chronos"), "log", "replay", data_dir.path],
+        capture_stdout=True,
+    )
+    segment = stage.rng.choice(_last_segments(data_dir))
+    data = segment.read_bytes()
+    # The second half holds acknowledged records, unless it is all one write that was not.
+    if (used := len(data.rstrip(b"\0"))) > _SHORTENED_BYTES_MIN:
+        segment.write_bytes(data[: used // 2])
+        stage.world.recorder.saw("start", {}, name)
+        with suppress(NodeDied):
+            await node.launch()
+            await node.serving()
+            stage.problems.append(f"{name} started although {segment} has lost half of its records")
+        await stage.crash(name, how="log shortened")
+        segment.write_bytes(data)
+    await stage.start(name)
+
+
+def _last_segments(data_dir: DataDir) -> list[Path]:
+    return [max(log.glob("*.log")) for log in sorted(Path(data_dir.partitions).iterdir())]
 
 
 async def _leaders(stage: Stage) -> tuple[list[str], list[int]]:
@@ -318,6 +390,9 @@ FAULTS: Final = {
     "crawl-all": Fault(
         _crawl_all_disks, 0.1, standalone=False, missing=SyncDelay.missing, prepare=_at_rest
     ),
+    "slow-reads": Fault(_slow_reads, 0.5, missing=SyncDelay.missing),
+    "throttle": Fault(_throttle, 0.5),
+    "short-log": Fault(_shorten_log, 0.5, cluster=False),
     "eio": Fault(_fail_sync, missing=missing_tracer),
     "power": Fault(_cut_power, 2, cluster=False, missing=Ext4.missing),
     "clock": Fault(_step_clock, cluster=False, missing=FakeClock.missing),

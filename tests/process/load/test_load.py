@@ -64,7 +64,16 @@ def bare_machine(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("bare_machine")
 def test_unavailable_faults_are_skipped_with_a_reason(capsys: pytest.CaptureFixture[str]) -> None:
-    assert choose_faults("all", 1) == ("kill", "startup", "stop", "views", "pause", "consumers")
+    assert choose_faults("all", 1) == (
+        "kill",
+        "startup",
+        "stop",
+        "views",
+        "pause",
+        "consumers",
+        "throttle",
+        "short-log",
+    )
     said = capsys.readouterr().err
     assert "SKIPPED power: mkfs.ext4, mount, umount not installed" in said
     assert "SKIPPED clock: libfaketime not installed" in said

@@ -78,6 +78,9 @@ class Disk(Protocol):
     def file_identity(self, path: str) -> str:
         """Return a token that is stable for an unmodified file and differs for a copy of it."""
 
+    def is_redirected(self, path: str) -> bool:
+        """Tell whether `path` is a symbolic link or a mount point."""
+
     def listdir(self, path: str) -> list[str]:
         """Return the sorted names in a directory."""
 

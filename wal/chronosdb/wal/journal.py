@@ -96,10 +96,8 @@ class Journal:
         """Whether `reserve` should allocate more space."""
         return self._room < self._ahead // 2
 
-    def accepts(self, log: Log, nbytes: int) -> bool:
-        """Return whether `nbytes` of records can be staged for `log`."""
-        if nbytes > ENTRY_BYTES_MAX or not log.can_stage(nbytes):
-            return False
+    def has_room(self, nbytes: int) -> bool:
+        """Return whether an entry of `nbytes` fits. If not, the next `reserve` may allocate more."""
         if nbytes + _OVERHEAD <= self._room:
             return True
         if self._ends or nbytes > self._ahead // 4:
@@ -107,7 +105,7 @@ class Journal:
         return False
 
     def append(self, log: Log, drafts: Sequence[Draft], committed_lsn: int) -> list[Record]:
-        """Stage new records that `accepts` allowed. They are durable after the next commit.
+        """Stage records that `has_room` and `Log.can_stage` allow, until the next commit.
 
         `committed_lsn` is stored with them, and a replay reports the highest of each log.
         """

@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     from chronosdb.wal.record import Record
 
 _OPTIONS = LogOptions()
-_OBSOLETE_SUFFIX = ".obsolete"
+OBSOLETE_SUFFIX = ".obsolete"
 
 
 class Write(NamedTuple):
@@ -120,11 +120,21 @@ def _salvaged(disk: Disk, directory: str) -> Iterator[Record]:
             yield from (item for item in items if not isinstance(item, Gap))
 
 
+def missing_segments(disk: Disk, data_dir: DataDir, content: JournalContent) -> list[str]:
+    """Return the logs that lack a segment with entries, unless retention has deleted that segment."""
+    missing = []
+    for name, writes in content.writes.items():
+        files = take_inventory(disk, data_dir.partition(name))
+        if any(files.start_lsn <= one.base_lsn not in files.bases for one in writes):
+            missing.append(name)
+    return missing
+
+
 def replay(disk: Disk, data_dir: DataDir, content: JournalContent) -> list[str]:
     """Write a journal's entries to their logs, and sync those. Safe to repeat.
 
     Returns the logs that lost records because a bad sector could not be written. Entries of missing
-    segments are skipped: they were deleted, or opening the log reports the loss.
+    segments are skipped, so ask `missing_segments` first.
 
     Raises:
         LogFailed: another write, or an fsync, failed.
@@ -187,7 +197,7 @@ def _fits(file: File, write: Write, valid_lsn: int) -> bool:
 
 def remove_journal(disk: Disk, directory: str) -> None:
     """Delete a journal atomically, or finish deleting one. Needs no disk space."""
-    obsolete = directory + _OBSOLETE_SUFFIX
+    obsolete = directory + OBSOLETE_SUFFIX
     _remove_directory(disk, obsolete)
     if disk.exists(directory):
         disk.rename(directory, obsolete)

@@ -135,6 +135,9 @@ class OsDisk:
                     generation = int.from_bytes(fcntl.ioctl(file, _GET_GENERATION, bytes(8)))
         return f"{stat.st_ino}:{generation or stat.st_ctime_ns}"
 
+    def is_redirected(self, path: str) -> bool:
+        return Path(path).is_symlink() or Path(path).is_mount()
+
     def listdir(self, path: str) -> list[str]:
         return sorted(os.listdir(path))  # noqa: PTH208 - five times faster
 

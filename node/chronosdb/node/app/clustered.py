@@ -88,8 +88,7 @@ class ClusterMode:
         self._cluster = cluster
         self._me = me = cluster.bootstrap_record.node_id
         self.cluster_id = cluster.bootstrap_record.cluster_id
-        calls = cluster.calls
-        options = _controller_options(config)
+        calls, options = cluster.calls, _controller_options(config)
         data_dir = DataDir(config.data_dir)
         fences = Fences(env.disk, join(directory, "fences"))
         watermarks = Watermarks(env.disk, data_dir.watermarks)
@@ -98,8 +97,9 @@ class ClusterMode:
         self._quarantine = QuarantineMonitor(env, data_dir.partitions)
         self.metadata = metadata = Metadata(env, directory, me, cluster, self._guard)
         self._finalizer = Finalizer(env, config, metadata, cluster)
-        keeper, on_loss = JournalKeeper(env.disk, data_dir, watermarks), partial(_note_loss, fences)
-        start_journal(keeper, opener, self._finalizer, on_loss)
+        keeper = JournalKeeper(env.disk, data_dir, watermarks)
+        keeper.replay(partial(_note_loss, fences))
+        start_journal(keeper, opener, self._finalizer)
         self.controller = Controller(env, me, metadata, calls, options)
         self.heartbeats = HeartbeatSender(
             env, me, metadata=metadata, calls=calls, controller=self.controller, options=options

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 from chronosdb.node.broker.opener import PartitionOpener
-from chronosdb.node.integrity.journal import JournalKeeper, OnLoss
+from chronosdb.node.integrity.journal import JournalKeeper
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.raft import FeatureLevel
 
 
-def start_journal(
-    keeper: JournalKeeper, opener: PartitionOpener, finalizer: Finalizer, on_loss: OnLoss
-) -> None:
-    """Replay the last run's journal, and give the commit loop a new one. Does blocking I/O."""
-    keeper.replay(on_loss)
+def start_journal(keeper: JournalKeeper, opener: PartitionOpener, finalizer: Finalizer) -> None:
+    """Give the commit loop a new journal. The last run's must have been replayed."""
     opener.loop.use(
         keeper.create(opener.defaults.log),
         # A version that knows no journal must already refuse the data directory.

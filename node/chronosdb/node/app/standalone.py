@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from functools import partial
 
 import trio
 
@@ -17,8 +16,8 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.owners import StandaloneOwners
 from chronosdb.node.health.overview import LocalStatus, Overview
 from chronosdb.node.health.storage import StorageCheck
-from chronosdb.node.integrity.journal import JournalKeeper, refuse_loss
-from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.integrity.monitor import QuarantineMonitor
+from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.metric import Metric
@@ -43,8 +42,14 @@ class StandaloneMode:
     ) -> None:
         self._node_id = identity.node_id
         self.cluster_id = identity.cluster_id
-        self.metadata = Metadata(env, directory, identity.node_id)
-        self.partition_manager = StandalonePartitions(env, identity.node_id, self.metadata, opener)
+        data_dir = DataDir(config.data_dir)
+        guard = StandaloneGuard(env.disk, data_dir)
+        guard.replay_journal()
+        self._quarantine = QuarantineMonitor(env, data_dir.partitions)
+        self.metadata = Metadata(env, directory, identity.node_id, guard=guard)
+        self.partition_manager = StandalonePartitions(
+            env, identity.node_id, self.metadata, opener, guard
+        )
         self.fanout = Fanout(identity.node_id, lambda: self.metadata.view, None)
         self.owners = StandaloneOwners()
         self.scheduler_leadership = SchedulerLeadership(self.metadata)
@@ -52,10 +57,7 @@ class StandaloneMode:
             env, directory, opener.defaults, self.metadata, self.partition_manager, self._log_sizes
         )
         self._finalizer = Finalizer(env, config, self.metadata)
-        data_dir = DataDir(config.data_dir)
-        keeper = JournalKeeper(env.disk, data_dir, Watermarks(env.disk, data_dir.watermarks))
-        on_loss = partial(refuse_loss, data_dir)
-        start_journal(keeper, opener, self._finalizer, on_loss)
+        start_journal(guard.keeper, opener, self._finalizer)
 
     def administration(self) -> Administration:
         overview = Overview(
@@ -67,6 +69,7 @@ class StandaloneMode:
             one_machine=True,
         )
         overview.add_check(self._storage)
+        overview.add_check(self._quarantine.problems)
         return Administration(overview, operations=None, finalizer=self._finalizer)
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 from chronosdb.node.broker.counters import NodeCounters
@@ -50,7 +50,7 @@ class PartitionOpener:
     ) -> None:
         self._env = env
         self._data_dir = data_dir
-        self._views = views
+        self.views = views
         self._reads = ReadResources(defaults.cache_bytes)
         self._timer_memory = TimerMemory(
             defaults.timer_bytes, DedupMemory(defaults.filter_bytes), wheel_size=defaults.wheel_size
@@ -69,7 +69,7 @@ class PartitionOpener:
             loop=self.loop,
             identity=identity,
             directory=self._data_dir.partition(identity.directory),
-            views=self._views,
+            views=self.views,
             reads=self._reads,
             log_options=self.defaults.log,
             options=options_for(self.defaults.commit, info.settings),
@@ -98,11 +98,11 @@ class PartitionOpener:
                 " delete unused topics or enlarge the disk"
             )
 
-    def used(self, cluster: ClusterView) -> list[tuple[TopicInfo, int]]:
+    def used(self, cluster: ClusterView, synced: Container[bytes]) -> list[tuple[TopicInfo, int]]:
         """Return the partitions that have any data on this node's disk. Does blocking I/O.
 
-        A partition counts even if only its indexes remain. Opening such a partition then reports
-        that its log is missing.
+        A partition counts even if only its views remain, or its log's id is among the `synced`.
+        Opening such a partition then reports that its log is missing.
         """
         folders = set(self._env.disk.listdir(self._data_dir.partitions))
         every = (
@@ -113,13 +113,15 @@ class PartitionOpener:
         return [
             (topic, one.partition)
             for one, topic in every
-            if one.directory in folders or saved_meta(self._views.namespaced(one.log_id))
+            if one.directory in folders
+            or one.log_id in synced
+            or saved_meta(self.views.namespaced(one.log_id))
         ]
 
     async def remove(self, identity: PartitionId) -> None:
         """Delete a partition that is not open."""
         await self._env.threads.run(
-            remove_partition, self._env.disk, self._data_dir, self._views, identity
+            remove_partition, self._env.disk, self._data_dir, self.views, identity
         )
         self._timer_memory.leave(identity.directory)
         self._timer_memory.dedup.release(identity.log_id)
@@ -127,4 +129,4 @@ class PartitionOpener:
 
     def remove_orphans(self, cluster: ClusterView, node_id: str | None = None) -> None:
         """Delete the data of partitions that were deleted or reassigned. Does blocking I/O."""
-        remove_orphans(self._env.disk, self._data_dir, self._views, cluster, node_id)
+        remove_orphans(self._env.disk, self._data_dir, self.views, cluster, node_id)

@@ -16,12 +16,13 @@ from typing_extensions import override
 
 from chronosdb.node.broker.opener import PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionManager
+from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import TopicInfo
-from chronosdb.wal import DiskFull
+from chronosdb.wal import DiskFull, LogCorrupt
 from chronosdb.wire.errors import ChronosError, Overloaded
 
 logger = logging.getLogger(__name__)
@@ -38,13 +39,19 @@ class StandalonePartitions(PartitionManager):
     """Hosts every partition, opening each on first use."""
 
     def __init__(
-        self, env: Environment, node_id: str, metadata: Metadata, opener: PartitionOpener
+        self,
+        env: Environment,
+        node_id: str,
+        metadata: Metadata,
+        opener: PartitionOpener,
+        guard: StandaloneGuard,
     ) -> None:
         self.hooks = PartitionHooks()
         self._env = env
         self._node_id = node_id
         self._metadata = metadata
         self._opener = opener
+        self._guard = guard
         self._partitions: dict[tuple[int, int], Partition] = {}
         self._opening = trio.CapacityLimiter(_CONCURRENT_OPENS)
         self._nursery: trio.Nursery | None = None
@@ -54,8 +61,11 @@ class StandalonePartitions(PartitionManager):
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Host partitions until stopped; signal startup once all those with data are open."""
         view = self._metadata.view
-        await self._env.threads.run(self._opener.remove_orphans, view)
-        used = await self._env.threads.run(self._opener.used, view)
+        guard, run, now_ms = self._guard, self._env.threads.run, self._env.clock.now_ms()
+        guard.forget_deleted(view)
+        await run(guard.quarantine_unknown, view, self._opener.views, now_ms)
+        await run(self._opener.remove_orphans, view)
+        used = await run(self._opener.used, view, guard.logs())
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             async with trio.open_nursery() as opening:
@@ -138,13 +148,22 @@ class StandalonePartitions(PartitionManager):
                 partition.stop()
                 await partition.closed.wait()
                 await self._opener.remove(partition.id)
+                self._guard.forget(partition.id)
 
     async def _serve(self, info: TopicInfo, index: int, task_status: trio.TaskStatus[None]) -> None:
         """Open a partition, signal that it is ready, and run it until it is stopped."""
         identity = PartitionId(info.name, info.id, index)
         async with self._opening:
             plan = self._opener.opening(identity, info)
-            partition = plan.serve(await self._env.threads.run(plan.open_replica, None))
+            synced = self._guard.synced(identity)
+            try:
+                replica = await self._env.threads.run(plan.open_replica, None, synced.value)
+            except LogCorrupt as error:
+                error.add_note(self._guard.remedy)
+                raise
+            replica.log.on_synced = synced.set
+            await self._env.threads.run(synced.set, replica.log.end_lsn)
+            partition = plan.serve(replica)
         await self.hooks.on_opened(partition)
         began = trio.Event()
         partition.begin_epoch(self._node_id, info.epochs[index], lambda _: began.set())

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator
+from contextlib import closing
 from dataclasses import asdict
-from functools import partial
 from itertools import islice
+from posixpath import abspath
 from typing import Any, Final
 
 import click
@@ -15,7 +16,7 @@ from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted, json_line
 from chronosdb.client.cli.values import bytes_fields, bytes_text, format_time
 from chronosdb.node.datadir.bootstrap import bootstrap_record_path
-from chronosdb.node.integrity.journal import JournalKeeper, inspect_journal, refuse_loss
+from chronosdb.node.integrity.journal import inspect_journal
 from chronosdb.node.integrity.quarantine import (
     ASIDE,
     TAIL,
@@ -25,13 +26,16 @@ from chronosdb.node.integrity.quarantine import (
     read_manifest,
 )
 from chronosdb.node.integrity.republish import Report, Republisher
-from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.integrity.standalone import StandaloneGuard
+from chronosdb.node.integrity.watermarks import Mark, read_marks
+from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import is_being_removed
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.wal import (
     DataDir,
     Disk,
+    LevelKV,
     Log,
     LogCorrupt,
     LogOptions,
@@ -168,16 +172,16 @@ def republish(app: App, directory: str, topic: str | None) -> None:
 @click.option(
     "--accept-loss",
     is_flag=True,
-    help="Replay what a damaged journal still holds, and give up the rest.",
+    help="Keep what a damaged journal or a shortened log still holds, and give up the rest.",
 )
 @pass_app
 def replay(app: App, directory: str, *, accept_loss: bool) -> None:
     """Move the journal of a stopped standalone node into its logs.
 
-    A node does this when it starts, but refuses to if its journal is damaged. With --accept-loss,
-    events and acks of the last minute before the crash may be gone. A cluster node or worker starts
-    anyway and restores its replicas from the others. A partition without another replica then waits
-    for `chronos cluster transfer --unclean`.
+    A node does this when it starts, but refuses to start if its journal is damaged, or a log or the
+    metadata has lost its end. --accept-loss lets it start without those events, acks and changes. A
+    cluster node or worker starts anyway and restores its replicas from the others. A partition
+    without another replica then waits for `chronos cluster transfer --unclean`.
     """
     disk, data_dir = OsDisk(), DataDir(directory)
     if not disk.exists(data_dir.partitions) or disk.exists(bootstrap_record_path(data_dir)):
@@ -192,8 +196,12 @@ def replay(app: App, directory: str, *, accept_loss: bool) -> None:
     try:
         lock = disk.lock(data_dir.lock)
         try:
-            keeper = JournalKeeper(disk, data_dir, Watermarks(disk, data_dir.watermarks))
-            count = keeper.replay(note_loss if accept_loss else partial(refuse_loss, data_dir))
+            guard = StandaloneGuard(disk, data_dir)
+            count = guard.replay_journal(note_loss if accept_loss else None)
+            if accept_loss:
+                with closing(LevelKV.open_or_rebuild(data_dir.views)) as views:
+                    for why in guard.accept_loss(views):
+                        note_loss((), why)
         finally:
             lock.release()
     except WalError as error:
@@ -294,7 +302,10 @@ def _verify(disk: Disk, directory: str) -> VerifyReport | None:
     names: list[str] = []
     try:
         names = disk.listdir(directory)
-        report = verify(disk, directory)
+        synced_lsn = _synced_lsn(disk, directory)
+        report = verify(disk, directory, durable_lsn=synced_lsn)
+        if not report.ok and _synced_lsn(disk, directory) < synced_lsn:
+            return _verify(disk, directory)  # A running follower has truncated the log on purpose.
     except (WalError, FileNotFoundError) as error:
         if is_being_removed(disk, directory):
             return None
@@ -305,6 +316,15 @@ def _verify(disk: Disk, directory: str) -> VerifyReport | None:
         # A running node deleted old segments during the check; verify the remaining ones.
         return _verify(disk, directory)
     return report if report.ok or not is_being_removed(disk, directory) else None
+
+
+def _synced_lsn(disk: Disk, directory: str) -> int:
+    """Return how far its node's watermark file says that a log was synced; 0 if it does not say."""
+    partitions, _, name = abspath(directory).rpartition("/")
+    data_dir, identity = DataDir(layout.parent(partitions)), PartitionId.of_directory(name)
+    if identity is None or data_dir.partitions != partitions:
+        return 0
+    return read_marks(disk, data_dir.watermarks, identity.log_id).get(Mark.SYNCED_LSN, 0)
 
 
 def _scan(disk: Disk, directory: str, from_offset: int | None) -> Iterator[Record]:

@@ -1,4 +1,4 @@
-"""Finds a node's storage problems: a stalled or full disk, and groups that block retention."""
+"""Finds a node's storage problems: stalls, a full disk, and groups that block retention."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.partition.partition import retention_for
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
+from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
 from chronosdb.wire.problems import ProblemKind
@@ -26,6 +26,8 @@ from chronosdb.wire.units import format_bytes
 
 #: A disk is filling once the logs take this share of the space that they can have.
 _FILLING_SHARE: Final = 0.8
+#: A partition is stalled once one write group has taken this long.
+_STALLED_S: Final = 10.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +45,8 @@ class StorageCheck:
 
     async def __call__(self) -> list[Problem]:
         """Return this node's current disk and log retention problems."""
-        return [*self._stall(), *await self._disk_problems(), *await self._pinned_logs()]
+        stalls = self._stall() or await self._stalled_partitions()
+        return [*stalls, *await self._disk_problems(), *await self._pinned_logs()]
 
     def _stall(self) -> list[Problem]:
         watch = self.env.disk_watch
@@ -54,6 +57,25 @@ class StorageCheck:
             " and the kernel's log"
         )
         return [ProblemKind.DISK_STALLED.problem(message)]
+
+    async def _stalled_partitions(self) -> list[Problem]:
+        """Report each topic's partition that has been busy with one write for longest, if too long."""
+        worst: dict[str, tuple[float, int, str]] = {}
+        pacer = Pacer()
+        for partition in self.partition_manager.open_partitions():
+            phase, seconds = partition.committer.activity()
+            if seconds >= _STALLED_S:
+                one = seconds, partition.id.partition, phase.value
+                worst[partition.id.topic] = max(one, worst.get(partition.id.topic, one))
+            await pacer.step()
+        return [
+            ProblemKind.PARTITION_STALLED.problem(
+                f"partition {index} of topic {topic} has committed nothing for {seconds:.0f} s: it is"
+                f" {doing}; check the node's disk, its CPU limit and its replicas",
+                topic=topic,
+            )
+            for topic, (seconds, index, doing) in worst.items()
+        ]
 
     def disk_bytes(self) -> tuple[int, int]:
         """Return the free space on the data volume, and the size of this node's logs."""
@@ -92,7 +114,7 @@ class StorageCheck:
         pinned, pacer = Counter[tuple[str, str | None]](), Pacer()
         now_ms = self.env.clock.now_ms()
         for partition in self.partition_manager.open_partitions():
-            with suppress(ReadStalled):  # Status must not wait for the disk that it reports on.
+            with suppress(ReadNeeded):  # Status must not wait for the disk that it reports on.
                 for group, nbytes in briefly(partition.trimmer.pinned_bytes, now_ms).items():
                     pinned[partition.id.topic, group] += nbytes
                 if nbytes := briefly(partition.trimmer.window_bytes, now_ms):

@@ -9,11 +9,13 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Collection
 
-from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks, read_node_marks
+from chronosdb.node.integrity.watermarks import NODE, Mark, Watermarks, read_marks
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.wal import DataDir, Disk, Journal, LogOptions, WalError
 from chronosdb.wal.journal_replay import (
+    OBSOLETE_SUFFIX,
     JournalContent,
+    missing_segments,
     read_journal,
     read_live,
     remove_journal,
@@ -24,26 +26,19 @@ logger = logging.getLogger(__name__)
 
 #: Durably records that the named logs may lack acknowledged records, for a reason; or raises.
 OnLoss = Callable[[Collection[str], str], None]
+#: Given the logs that lack a segment with entries, returns those that were not deleted on purpose.
+Unaccounted = Callable[[Collection[str]], Collection[str]]
 
 
-class JournalDamaged(WalError):
-    """Acknowledged records may be lost, and the node has no replica to restore them from."""
-
-
-def refuse_loss(data_dir: DataDir, _logs: Collection[str], why: str) -> None:
-    """Stop the start of a standalone node whose journal cannot be replayed in full."""
-    raise JournalDamaged(
-        f"the journal in {data_dir.journal} cannot be replayed: {why}. Events of the last minute"
-        " before the crash may be lost. Restore a backup, or keep what can be saved with"
-        f" `chronos log replay {data_dir.path} --accept-loss`"
-    )
+class JournalMisplaced(WalError):
+    """The journal's directory cannot be renamed, which is how a journal is deleted atomically."""
 
 
 def inspect_journal(disk: Disk, data_dir: DataDir) -> JournalContent:
     """Return a journal's entries, and whether any are missing. The node may be running."""
 
     def bounds() -> tuple[int, int]:
-        marks = read_node_marks(disk, data_dir.watermarks)
+        marks = read_marks(disk, data_dir.watermarks)
         return marks.get(Mark.JOURNAL_START, 0), marks.get(Mark.JOURNAL_SYNCED, 0)
 
     return read_live(disk, data_dir, bounds)
@@ -59,17 +54,31 @@ class JournalKeeper:
         self._start = watermarks.cell(NODE, Mark.JOURNAL_START)
         self._synced = watermarks.cell(NODE, Mark.JOURNAL_SYNCED)
 
-    def replay(self, on_loss: OnLoss) -> int:
+    def replay(self, on_loss: OnLoss, unaccounted: Unaccounted | None = None) -> int:
         """Write the journal's entries to their logs and delete it; return the number of logs.
 
+        Entries for a missing segment are a loss if `unaccounted` says so. Without that callback, the
+        replica's raised watermark reports them when its log is opened.
+
         Raises:
+            JournalMisplaced: nothing was changed.
             LogFailed: the disk failed. The journal is intact.
         """
+        for path in (self._data_dir.journal, self._data_dir.journal + OBSOLETE_SUFFIX):
+            if self._disk.is_redirected(path):
+                raise JournalMisplaced(
+                    f"{path} is a symbolic link or a mount point, but the node deletes and creates"
+                    " that directory as it runs. Replace it with a plain directory that holds the"
+                    " same files, if any. To use another disk, move the whole data directory"
+                )
         start, synced = self._start.value, self._synced.value
         content = read_journal(self._disk, self._data_dir.journal, start, synced, sync=True)
         if content.damage:
             names = self._disk.listdir(self._data_dir.partitions)
             on_loss([name for name in names if PartitionId.of_directory(name)], content.damage)
+        missing = missing_segments(self._disk, self._data_dir, content)
+        if unaccounted and missing and (gone := unaccounted(missing)):
+            on_loss(gone, f"it has records for missing segments of the logs {', '.join(gone)}")
         if lost := replay(self._disk, self._data_dir, content):
             on_loss(lost, f"its records cannot be written to the logs {', '.join(lost)}")
         if not content.damage:

@@ -179,10 +179,10 @@ class LogWatermarks:
             self._file.sync()
 
 
-def read_node_marks(disk: Disk, path: str) -> dict[int, int]:
-    """Return the watermarks of the whole node by kind, without creating or changing the file."""
+def read_marks(disk: Disk, path: str, log_id: bytes = NODE) -> dict[int, int]:
+    """Return the watermarks of a log or the node by kind, without creating or changing the file."""
     cells = reversed(list(_decode(disk.read_file(path) if disk.exists(path) else b"")))
-    return {key[1]: value for _, key, value in cells if key is not None and key[0] == NODE}
+    return {key[1]: value for _, key, value in cells if key is not None and key[0] == log_id}
 
 
 def _decode(data: bytes) -> Iterator[tuple[int, tuple[bytes, int] | None, int]]:

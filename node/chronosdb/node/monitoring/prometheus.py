@@ -30,7 +30,7 @@ from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.readings import Reading, Traffic, combined, read_topics
 from chronosdb.node.partition.stored.records import SettleReason
-from chronosdb.node.partition.writing.counters import DiskCounters
+from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.histogram import Histogram
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.errors import Conflict, Overloaded
@@ -292,6 +292,14 @@ def _disk_families(counters: DiskCounters) -> Iterator[MetricFamily]:
     )
     group_bytes.add_metric([], *_buckets(counters.group_bytes))
     yield group_bytes
+    direct = CounterMetricFamily(
+        "chronosdb_wal_direct_writes",
+        "Writes that bypassed the commit journal and needed their own fsync, by reason.",
+        labels=["reason"],
+    )
+    for reason in Bypass:
+        direct.add_metric([reason.value], counters.direct_writes[reason])
+    yield direct
     yield _seconds("wal_fsync", "Duration of log fsync calls.", counters.sync_s)
     yield _seconds("checkpoint", "Duration of partition checkpoints.", counters.checkpoint_s)
 

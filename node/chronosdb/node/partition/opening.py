@@ -23,7 +23,12 @@ from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.trimming.trimmer import KEEP_FOREVER
 from chronosdb.node.partition.views.epochs import EpochHistory, fingerprint
-from chronosdb.node.partition.views.state import PartitionState, durable_lsn
+from chronosdb.node.partition.views.state import (
+    PartitionState,
+    acknowledged_lsn,
+    durable_lsn,
+    saved_meta,
+)
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.writing.acks import Replication
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
@@ -47,6 +52,8 @@ class OpenReplica:
     state: PartitionState
     #: Covers the whole log, including uncommitted records.
     epochs: EpochHistory
+    #: How far the log was durable, according to the checkpoint that was found beside it.
+    checkpointed_lsn: int = 0
 
 
 @dataclass(slots=True, kw_only=True)
@@ -77,10 +84,11 @@ class OpenPartition:
         """The partition's part of the views."""
         return self.views.namespaced(self.identity.log_id)
 
-    def open_replica(self, committed_lsn: int | None) -> OpenReplica:
+    def open_replica(self, committed_lsn: int | None, synced_lsn: int = 0) -> OpenReplica:
         """Open the log, apply it up to `committed_lsn` and read its epochs. Does blocking I/O.
 
-        None means that there are no other replicas.
+        None means that there are no other replicas. A log that is shorter than its checkpoint or
+        `synced_lsn` says is then corrupt. With replicas, the caller has it restored from them.
 
         Raises:
             LogCorrupt: durable bytes are corrupt; nothing was changed.
@@ -92,9 +100,14 @@ class OpenPartition:
             if committed_lsn is not None:
                 # Other replicas have the data. Drop any views that an earlier replica left here.
                 store.delete_range(b"")
-        log = self._open_log(store)
+        is_periodic = self.options.fsync == "periodic"
+        checkpointed_lsn = acknowledged_lsn(store, identity.log_id, is_periodic=is_periodic)
+        log = self._open_log(
+            store, max(checkpointed_lsn, synced_lsn) if committed_lsn is None else 0
+        )
         now_ms = self.env.clock.now_ms()
-        state = PartitionState(log, identity.log_id, store, now_ms, self.timer_memory)
+        watch = self.env.disk_watch
+        state = PartitionState(log, identity.log_id, store, now_ms, self.timer_memory, watch=watch)
         try:
             end_lsn = log.end_lsn if committed_lsn is None else min(committed_lsn, log.end_lsn)
             if (replayed := state.recover(end_lsn)) and state.is_rebuilt:
@@ -114,11 +127,13 @@ class OpenPartition:
             log.close()
             raise
         log.release_files()
-        return OpenReplica(log, state, epochs)
+        return OpenReplica(log, state, epochs, checkpointed_lsn)
 
-    def _open_log(self, store: KeyValue) -> Log:
+    def _open_log(self, store: KeyValue, known_lsn: int) -> Log:
         log_id = self.identity.log_id
-        trusted = durable_lsn(store, log_id) if self.options.fsync != "periodic" else 0
+        trusted = max(
+            known_lsn, durable_lsn(store, log_id) if self.options.fsync != "periodic" else 0
+        )
         log = Log.open(
             self.env.disk, self.directory, self.log_options, log_id=log_id, durable_lsn=trusted
         )
@@ -129,6 +144,16 @@ class OpenPartition:
                 self.identity.topic,
                 self.identity.partition,
                 log.recovery,
+            )
+        meta = saved_meta(store)
+        if meta is not None and meta.log_id == log_id and meta.applied_lsn > log.end_lsn:
+            logger.warning(
+                "partition %s/%d: records were lost: the log ends at lsn %d, but its checkpoint at"
+                " %d. With fsync = periodic, a power cut does that",
+                self.identity.topic,
+                self.identity.partition,
+                log.end_lsn,
+                meta.applied_lsn,
             )
         return log
 

@@ -50,7 +50,7 @@ from chronosdb.node.partition.writing.transactions import (
     Transaction,
 )
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
+from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
 from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
@@ -360,18 +360,16 @@ class Partition:
         return History(self._log, self.events, self.committer, self.state)
 
     async def read(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Call a function that reads the views, such as `find`, again if a read has stalled.
+        """Call a function that reads the views, such as `find`, without freezing the event loop.
 
         Raises:
             Overloaded: the partition stopped meanwhile.
         """
-        while True:
-            try:
-                return briefly(function, *args)
-            except ReadStalled as stalled:
-                await stalled.wait()
-            if self._stopping:
-                raise Overloaded(f"topic {self.id.topic!r} stopped here during a read; try again")
+        return await patiently(function, *args, resumed=self._check_serving)
+
+    def _check_serving(self) -> None:
+        if self._stopping:
+            raise Overloaded(f"topic {self.id.topic!r} stopped here during a read; try again")
 
     def find(self, message_id: bytes) -> Found | None:
         """Look up the event with this id, inside the dedup window. An erased one is not found."""

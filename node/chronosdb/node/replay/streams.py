@@ -6,6 +6,7 @@ import logging
 from abc import ABC, abstractmethod
 from collections.abc import Awaitable, Callable
 from contextlib import closing
+from functools import partial
 from typing import Final
 
 import trio
@@ -268,7 +269,8 @@ class _FollowerStream(_Stream):
             raise self._unavailable("retains other records than the leader")
         reader = ReplayReader(history, request.key)
         try:
-            place = await patiently(first_place, history, request, self._reads.identity.topic_id)
+            topic_id = self._reads.identity.topic_id
+            place = await history.events.in_thread(partial(first_place, history, request, topic_id))
             scan = scan_from(history, request, place)
             while (rows := await self._next_rows(scan, reader)) is not None:
                 await self._send_rows(history, reader, rows)

@@ -21,6 +21,7 @@ from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.trimming.prefix import ObsoleteEntries, find_obsolete_entries
 from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
+from chronosdb.node.partition.writing.log_writer import LogWriter
 from chronosdb.node.replication.applier import Applier
 from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.replication.messages import (
@@ -96,6 +97,15 @@ class Follower:
         self._checkpointer.before = self._sweep_views
         #: Guards changes to the log.
         self._lock = lock
+        self._writer = LogWriter(
+            self._env.threads,
+            plan.loop,
+            opened.log,
+            lock,
+            sync_interval_ms=plan.options.sync_interval_ms,
+            counters=plan.counters.disk,
+            name=name,
+        )
         self.reads = FollowerReads(plan, opened, lock, self._apply_now)
         #: The current session id; 0 rejects all appends.
         self._session = 0
@@ -113,8 +123,6 @@ class Follower:
         self._is_apply_due = False
         self._wake = Signal()
         self._wake.set()
-        #: `periodic` only: records were written, and not synced.
-        self._unsynced = Signal()
         #: Set when the log must be emptied and restarted at this point.
         self.reset_at: Point | None = None
         #: Whether the replica has caught up at least once since it was opened.
@@ -129,8 +137,7 @@ class Follower:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._checkpointer.run)
             nursery.start_soon(self._indexer.run)
-            if self._plan.options.fsync == "periodic":
-                nursery.start_soon(self._sync_late)
+            nursery.start_soon(self._writer.run)
             while True:
                 try:
                     await self._apply()
@@ -143,15 +150,6 @@ class Follower:
                     )
                 await trio.sleep(_CORRUPTION_RETRY_S)
                 self._wake.set()
-
-    async def _sync_late(self) -> None:
-        """Fsync appended records once the fsync interval has passed (periodic fsync mode)."""
-        self._unsynced.set()
-        while True:
-            await self._unsynced.wait()
-            await trio.sleep(self._plan.options.fsync_interval_ms / 1000)
-            async with self._lock:
-                await self._env.threads.run(self._opened.log.sync)
 
     async def _apply(self) -> None:
         """Apply records as they are committed. Raises CorruptRecord."""
@@ -216,7 +214,7 @@ class Follower:
         This serves the usual append, which continues the log. For any other, return False and
         change nothing. The caller checked the epoch, and that the replica's lock is free.
         """
-        log, loop, raw = self._opened.log, self._plan.loop, item.raw
+        log, raw = self._opened.log, item.raw
         is_next = item.session == self._session and self._agreed and item.lsn == log.end_lsn
         if not (is_next and item.whole) or self._pieces:
             return False
@@ -230,10 +228,8 @@ class Follower:
         if not raw:
             stored()
             return True
-        if self._plan.options.fsync != "periodic" and loop.accepts(log, self._lock, len(raw)):
-            committed_lsn = min(item.high_watermark, item.lsn)
-            with suppress(BadCopy):  # `append` reports it.
-                records = loop.copy(log, self._lock, raw, committed_lsn, stored)
+        with suppress(BadCopy):  # `append` reports it.
+            records = self._writer.stage_copy(raw, min(item.high_watermark, item.lsn), stored)
         return records is not None
 
     async def append(self, item: AppendItem) -> AppendResult:
@@ -345,10 +341,7 @@ class Follower:
         self._pieces.clear()
         if not raw:
             return True
-        sync = self._plan.options.fsync != "periodic"
-        records = await self._env.threads.run(_write, self._opened.log, raw, sync)
-        if not sync:
-            self._unsynced.set()
+        records = await self._writer.write_copy(raw)
         self._note_written(records)
         return bool(records) and records[-1].next_lsn == item.lsn + len(raw)
 
@@ -435,13 +428,6 @@ def _drop(log: Log, carried: CarryIndex, gone: ObsoleteEntries, lsn: int) -> Non
     log.drop_before(lsn)
     if log.has_space():  # leftover rows are harmless
         carried.forget(gone.carries)
-
-
-def _write(log: Log, raw: bytes, sync: bool) -> list[Record]:
-    records = log.copy(raw)
-    if sync:
-        log.sync()
-    return records
 
 
 def first_corrupt_lsn(corruption: LogCorrupt | CorruptRecord) -> int:

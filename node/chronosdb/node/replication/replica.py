@@ -608,7 +608,7 @@ class Replica:
         self._open = self._follower = None
         try:
             opened = await self._context.threads.run(self._plan.open_replica, known_lsn)
-            await self._check_length(opened.log, opened.epochs.last)
+            await self._check_length(opened)
         except (LogCorrupt, CorruptRecord, DiskFull) as error:
             logger.warning("partition %s: cannot open the log, will retry: %s", self._name, error)
             self._fault = error
@@ -616,7 +616,7 @@ class Replica:
             self._fault = None
             self._follow_from(opened, known_lsn)
 
-    async def _check_length(self, log: Log, last_epoch: int) -> None:
+    async def _check_length(self, opened: OpenReplica) -> None:
         """Check whether the log is shorter than at its last fsync, then start tracking fsyncs.
 
         A shorter log has lost records, so the replica is durably marked as incomplete.
@@ -624,14 +624,17 @@ class Replica:
         Raises:
             DiskFull: the replica could not be marked. The log has been closed.
         """
-        has_lost = self.watermarks.is_ahead_of(last_epoch, log.end_lsn)
+        log, last_epoch = opened.log, opened.epochs.last
+        has_lost = log.end_lsn < opened.checkpointed_lsn or self.watermarks.is_ahead_of(
+            last_epoch, log.end_lsn
+        )
         if has_lost and self._context.fences.trust(self._key) is Trust.WITNESS:
             logger.warning(
                 "partition %s: records were lost: the log ends at lsn %d, but was synced up to"
                 " %d; this replica does not count in elections until it has caught up",
                 self._name,
                 log.end_lsn,
-                self.watermarks.synced.value,
+                max(self.watermarks.synced.value, opened.checkpointed_lsn),
             )
             try:
                 await self._context.note_incomplete(self._key)

@@ -117,7 +117,7 @@ class RollbackGuard:
             self._suspect(f"{self._watermarks.path} is missing")
         elif 0 < last < incarnation - 1:
             self._suspect(f"it remembers start {last}, but the cluster saw start {incarnation - 1}")
-        elif self._watermarks.log_ids and not self._fences.exists:
+        elif last and self._watermarks.log_ids and not self._fences.exists:
             self._suspect("its fences file was lost")
         self._incarnation.set(incarnation)
         self._watermarks.sync()

@@ -11,9 +11,8 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import count
 from math import inf
-from typing import Any, Final, TypeVar, TypeVarTuple, final
+from typing import Final, TypeVar, TypeVarTuple, final
 
-from chronosdb.node.runtime.loop_reads import SECTION
 from chronosdb.wal import Disk
 from chronosdb.wal.disk import File
 
@@ -31,7 +30,7 @@ _SAMPLES: Final = 3
 class DiskWatch:
     """The writes under way on a node's disk, and its last few fsyncs. Safe in any thread."""
 
-    def __init__(self, read_briefly: Callable[..., Any] = operator.call) -> None:
+    def __init__(self, read_briefly: Callable[[Callable[[], None]], None] = operator.call) -> None:
         self._read_briefly = read_briefly
         #: The monotonic clock. The node sets it once its event loop runs.
         self.now_s: Callable[[], float] = float
@@ -49,12 +48,12 @@ class DiskWatch:
         finally:
             del self._began_s[number]
 
-    def read(self, call: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Make a read. Inside `briefly`, it is timed like a write, and may raise ReadStalled."""
-        if not SECTION.is_brief:
-            return call(*args)
-        result: T = self._read_briefly(self.write, call, *args)
-        return result
+    def read(self, call: Callable[[], None]) -> None:
+        """Make a read that keeps its result, in an attempt of the event loop; see `loop_reads`.
+
+        It is timed like a write, and may raise ReadNeeded.
+        """
+        self._read_briefly(partial(self.write, call))
 
     def sync(self, call: Callable[[*Ts], None], *args: *Ts) -> None:
         """Make a call that waits for the device, and so shows its speed."""
@@ -89,25 +88,22 @@ class DiskWatch:
 
 @final
 class WatchedDisk:
-    """A `Disk` whose reads and changes pass through a `DiskWatch`."""
+    """A `Disk` whose changes pass through a `DiskWatch`."""
 
     def __init__(self, disk: Disk, watch: DiskWatch) -> None:
         self._disk = disk
         self._watch = watch
         self.exists, self.size, self.listdir = disk.exists, disk.size, disk.listdir
-        self.read_uncached = disk.read_uncached
+        self.read_file, self.read_uncached = disk.read_file, disk.read_uncached
+        self.is_redirected = disk.is_redirected
         self.file_identity, self.lock = disk.file_identity, disk.lock
 
     def free_bytes(self, path: str) -> int:
         return self._disk.free_bytes(path)
 
     def open(self, path: str, create: bool, *, writable: bool = True) -> File:
-        call = self._watch.write if create else self._watch.read
-        file = call(partial(self._disk.open, path, create, writable=writable))
-        return _WatchedFile(file, self._watch)
-
-    def read_file(self, path: str) -> bytes:
-        return self._watch.read(self._disk.read_file, path)
+        call = partial(self._disk.open, path, create, writable=writable)
+        return _WatchedFile(self._watch.write(call) if create else call(), self._watch)
 
     def mkdir(self, path: str) -> None:
         self._watch.write(self._disk.mkdir, path)
@@ -137,7 +133,7 @@ class _WatchedFile:
         self.size, self.close = file.size, file.close
 
     def pread(self, n: int, pos: int) -> bytes:
-        return self._watch.read(self._file.pread, n, pos)
+        return self._file.pread(n, pos)
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
         self._watch.write(self._file.pwrite, buffers, pos)

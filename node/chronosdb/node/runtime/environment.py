@@ -56,8 +56,8 @@ class Threads(Protocol):
         """Run brief, urgent disk work. Other tasks run meanwhile only if it is not brief."""
         ...
 
-    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Make a read for the event loop. Raise ReadStalled rather than wait long for it."""
+    def read_briefly(self, read: Callable[[], None]) -> None:
+        """Make a read for the event loop. Raise ReadNeeded, which completes it, rather than wait."""
         ...
 
 

@@ -12,12 +12,12 @@ import select
 import sys
 import threading
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
 import trio
 
-from chronosdb.node.runtime.loop_reads import ReadStalled
-from chronosdb.node.runtime.same_cpu import SameCpu
+from chronosdb.node.runtime.loop_reads import ReadNeeded
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -26,7 +26,7 @@ Ts = TypeVarTuple("Ts")
 _THREADS: Final = 40
 #: How long the event loop stands still for work that is expected to be brief.
 _INLINE_MS: Final = 5
-#: The same for a read whose caller has to start over if it takes longer.
+#: The same for a read whose caller has to be called again if it takes longer.
 _READ_MS: Final = 20
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
@@ -45,9 +45,12 @@ class WorkerThreads:
         self._slots = trio.Semaphore(_THREADS)
         #: Idle threads, most recently used last. Invariant: every other thread is running a call.
         self._idle: list[_Worker] = []
-        #: The thread of the last read that outlasted `read_briefly`, until it is seen to end.
-        self._stalled: _Worker | None = None
-        self._watching_stalled = trio.Lock()
+        #: The thread of the event loop's read under way, until that is seen to end. There is at
+        #: most one, so that a hung disk holds one thread however many requests need it.
+        self._reader: _Worker | None = None
+        self._is_reader_awaited = False
+        #: Gives the tasks that wait for a read their turns.
+        self._waiting_reads = trio.Lock()
 
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
@@ -68,36 +71,51 @@ class WorkerThreads:
     async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` as `run_urgent` does, but block for the first few milliseconds.
 
-        The thread then has the interpreter and the loop's CPU to itself, and its end costs no pass
-        of the event loop.
+        The thread then has the interpreter to itself, and its end costs no pass of the event loop.
         """
         return await self._run(function, args, _INLINE_MS)
 
-    def read_briefly(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run `function(*args)` in a thread, and block for it briefly.
+    def read_briefly(self, read: Callable[[], None]) -> None:
+        """Run `read` in a thread, and block for it briefly.
 
         Raises:
-            ReadStalled: it, or an earlier read, has not returned. Its result is discarded.
+            ReadNeeded: it has not returned, or could not begin. Awaiting that completes it.
         """
-        is_watched = self._watching_stalled.locked()
-        if self._stalled is not None and (is_watched or not self._stalled.has_ended(0)):
-            raise ReadStalled(self._wait_for_stalled)
-        worker = self._stalled or (self._idle.pop() if self._idle else _Worker())
-        call, self._stalled = _Call(function, args), worker
-        if not worker.start(call, _READ_MS):
-            raise ReadStalled(self._wait_for_stalled)
-        self._stalled = None
-        self._idle.append(worker)
-        result: T = call.outcome()
-        return result
+        call = _Call(read, ())
+        if not (self._has_read_ended() and self._start_read(call, _READ_MS)):
+            raise ReadNeeded(partial(self._complete_read, call))
+        call.outcome()
 
-    async def _wait_for_stalled(self) -> None:
-        async with self._watching_stalled:
-            if self._stalled is not None:
-                await trio.lowlevel.wait_readable(self._stalled.ended_fd)
-                self._stalled.has_ended(0)
-                self._idle.append(self._stalled)
-                self._stalled = None
+    def _has_read_ended(self) -> bool:
+        if self._reader is not None and not self._is_reader_awaited and self._reader.has_ended(0):
+            self._idle.append(self._reader)
+            self._reader = None
+        return self._reader is None
+
+    def _start_read(self, call: _Call, block_ms: int) -> bool:
+        worker = self._idle.pop() if self._idle else _Worker()
+        call.is_started = True
+        if has_ended := worker.start(call, block_ms):
+            self._idle.append(worker)
+        else:
+            self._reader = worker
+        return has_ended
+
+    async def _complete_read(self, call: _Call) -> None:
+        async with self._waiting_reads:
+            await self._wait_for_reader()
+            if not (call.is_started or self._start_read(call, _INLINE_MS)):
+                await self._wait_for_reader()
+        call.outcome()
+
+    async def _wait_for_reader(self) -> None:
+        while not self._has_read_ended():
+            assert self._reader is not None
+            self._is_reader_awaited = True
+            try:
+                await trio.lowlevel.wait_readable(self._reader.ended_fd)
+            finally:
+                self._is_reader_awaited = False
 
     async def _run(self, function: Callable[..., T], args: tuple[Any, ...], block_ms: int) -> T:
         worker = self._idle.pop() if self._idle else _Worker()
@@ -116,15 +134,14 @@ class WorkerThreads:
 class _Call:
     """A function call and its outcome."""
 
-    __slots__ = ("_args", "_error", "_function", "_result", "same_cpu")
+    __slots__ = ("_args", "_error", "_function", "_result", "is_started")
 
     def __init__(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self._function = function
         self._args = args
         self._result: Any = None
         self._error: BaseException | None = None
-        #: Set if the caller blocks for the call.
-        self.same_cpu: SameCpu | None = None
+        self.is_started = False
 
     def run(self) -> None:
         """Call the function and store its result or exception."""
@@ -154,23 +171,14 @@ class _Worker:
             target=_serve, args=(self._calls, self.ended_fd), name="chronosdb worker", daemon=True
         )
         thread.start()
-        assert thread.native_id is not None
-        self._thread_id = thread.native_id
 
     def __del__(self) -> None:
         self._calls.put(None)
 
     def start(self, call: _Call, block_ms: int) -> bool:
         """Start a call in this idle worker, and return whether it has ended within `block_ms`."""
-        if not block_ms:
-            self._calls.put(call)
-            return False
-        call.same_cpu = same_cpu = SameCpu(self._thread_id)
         self._calls.put(call)
-        try:
-            return self.has_ended(block_ms)
-        finally:
-            same_cpu.caller_resumed()
+        return block_ms > 0 and self.has_ended(block_ms)
 
     def has_ended(self, block_ms: int) -> bool:
         """Return whether the call ends within `block_ms`. After True, the worker is idle."""
@@ -188,12 +196,7 @@ class _Worker:
 
 def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int) -> None:
     while (call := calls.get()) is not None:
-        if (same_cpu := call.same_cpu) is None:
-            call.run()
-        else:
-            same_cpu.worker_began()
-            call.run()
-            same_cpu.worker_ends()
+        call.run()
         del call  # An idle thread must not keep the call alive.
         os.eventfd_write(ended_fd, 1)
     os.close(ended_fd)

@@ -1,77 +1,194 @@
-"""The view store, with its reads passed through a `DiskWatch`."""
+"""The view store, with the event loop's reads made by a thread and kept; see `loop_reads`.
+
+A kept row is read again only if it has been written since. To tell, the store notes each finished
+write in a linked list, of which only the part after the oldest unfinished reader stays in memory.
+"""
 
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property, partial
 from itertools import islice
-from typing import Final, TypeVar, TypeVarTuple, final
+from typing import Final, NamedTuple, final
 
 from chronosdb.node.runtime.disk_watch import DiskWatch
-from chronosdb.node.runtime.loop_reads import SECTION
+from chronosdb.node.runtime.loop_reads import CURRENT, KeptReads
 from chronosdb.wal import KeyValue
 
-T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
+Row = tuple[bytes, bytes]
 
-#: The most rows in one brief read. Cached ones must never take long enough to count as stalled.
+#: The most keys, and the most consecutive rows, in one read. Other readers take turns between two.
+_KEYS_MAX: Final = 32
 _ROWS_MAX: Final = 256
+
+
+@dataclass
+class _Write:
+    """A finished write below `prefix`: to single keys, or to those from `start` up to `stop`."""
+
+    prefix: bytes = b""
+    keys: Sequence[bytes] = ()
+    start: bytes | None = None
+    stop: bytes | None = None
+    next: _Write | None = None
+
+    @cached_property
+    def _sorted(self) -> list[bytes]:
+        return sorted(self.prefix + key for key in self.keys)
+
+    def touches(self, low: bytes, high: bytes) -> bool:
+        """Tell whether this may have changed a key from `low` up to `high`, prefixes included."""
+        if self.start is not None:
+            return self.prefix + self.start < high and low < _end(self.prefix, self.stop)
+        at = bisect_left(self._sorted, low)
+        return at < len(self._sorted) and self._sorted[at] < high
+
+
+class _Step(NamedTuple):
+    """One read of a scan."""
+
+    start: bytes
+    stop: bytes | None
+    limit: int
+
+
+@dataclass(slots=True)
+class _Kept:
+    """What one piece of work has read from one namespace. The reading thread fills it."""
+
+    #: The rows reflect this write and all earlier ones, as of this attempt.
+    seen: _Write
+    attempt: int
+    values: dict[bytes, bytes | None] = field(default_factory=dict)
+    steps: dict[_Step, list[Row]] = field(default_factory=dict)
+
+    def drop_written(self, prefix: bytes) -> None:
+        """Forget the rows that were written since the last attempt. No read may be under way."""
+        while (write := self.seen.next) is not None:
+            self.seen = write
+            if not (prefix.startswith(write.prefix) or write.prefix.startswith(prefix)):
+                continue
+            for key in [k for k in self.values if write.touches(prefix + k, prefix + k + b"\0")]:
+                del self.values[key]
+            for step, rows in list(self.steps.items()):
+                stop = rows[-1][0] + b"\0" if len(rows) == step.limit else step.stop
+                if write.touches(prefix + step.start, _end(prefix, stop)):
+                    del self.steps[step]
+
+
+@dataclass(slots=True)
+class _Database:
+    """What all namespaces of one store share."""
+
+    watch: DiskWatch
+    last_write: _Write = field(default_factory=_Write)
+    writing: threading.Lock = field(default_factory=threading.Lock)
+    #: Held during a read for the event loop, which may outlive its caller but not the database.
+    reading: threading.Lock = field(default_factory=threading.Lock)
+
+    def wrote(self, write: _Write) -> None:
+        with self.writing:
+            self.last_write.next = self.last_write = write
+
+    def read(self, call: Callable[[], None]) -> None:
+        def locked() -> None:
+            with self.reading:
+                call()
+
+        self.watch.read(locked)
 
 
 @final
 class WatchedViews:
-    """A `KeyValue` whose reads inside `briefly` may raise ReadStalled."""
+    """A `KeyValue` whose lookups and scans may raise ReadNeeded inside an attempt."""
 
-    def __init__(
-        self, store: KeyValue, watch: DiskWatch, reading: threading.Lock | None = None
-    ) -> None:
+    def __init__(self, store: KeyValue, watch: DiskWatch | _Database, prefix: bytes = b"") -> None:
         self._store = store
-        self._watch = watch
-        self._is_root = reading is None
-        #: Held during a brief read, which may outlive its caller but not the database.
-        self._reading = reading or threading.Lock()
-        self.write, self.delete_range = store.write, store.delete_range
-        self.compact, self.on_corruption = store.compact, store.on_corruption
+        self._is_root = isinstance(watch, DiskWatch)
+        self._database = _Database(watch) if isinstance(watch, DiskWatch) else watch
+        self._prefix = prefix
+        self.last, self.compact, self.on_corruption = store.last, store.compact, store.on_corruption
 
     def get(self, key: bytes) -> bytes | None:
-        return self._read(self._store.get, key) if SECTION.is_brief else self._store.get(key)
+        return self._store.get(key) if CURRENT.reads is None else self.get_many([key])[0]
 
     def get_many(self, keys: Iterable[bytes]) -> list[bytes | None]:
-        if not SECTION.is_brief:
+        if (reads := CURRENT.reads) is None:
             return self._store.get_many(keys)
-        rest, values = iter(keys), []
-        while some := list(islice(rest, _ROWS_MAX)):
-            values += self._read(self._store.get_many, some)
-        return values
+        wanted, values = list(keys), self._kept(reads).values
+        missing = [key for key in dict.fromkeys(wanted) if key not in values]
+        for at in range(0, len(missing), _KEYS_MAX):
+            self._database.read(partial(self._look_up, missing[at : at + _KEYS_MAX], values))
+        return list(map(values.__getitem__, wanted))
 
-    def last(self) -> bytes | None:
-        return self._read(self._store.last) if SECTION.is_brief else self._store.last()
+    def scan(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[Row]:
+        if (reads := CURRENT.reads) is None:
+            return self._store.scan(start, stop)
+        return self._in_steps(_Step(start, stop, 2), self._kept(reads).steps)
 
-    def scan(self, start: bytes = b"", stop: bytes | None = None) -> Iterator[tuple[bytes, bytes]]:
-        rows = self._store.scan(start, stop)
-        return self._in_steps(rows) if SECTION.is_brief else rows
+    def write(self, puts: Iterable[Row], deletes: Iterable[bytes] = ()) -> None:
+        keys: list[bytes] = []
+
+        def noted_puts() -> Iterator[Row]:
+            for row in puts:
+                keys.append(row[0])
+                yield row
+
+        def noted_deletes() -> Iterator[bytes]:
+            for key in deletes:
+                keys.append(key)
+                yield key
+
+        self._store.write(noted_puts(), noted_deletes())
+        self._database.wrote(_Write(self._prefix, keys))
+
+    def delete_range(self, start: bytes, stop: bytes | None = None) -> None:
+        self._store.delete_range(start, stop)
+        self._database.wrote(_Write(self._prefix, start=start, stop=stop))
 
     def namespaced(self, prefix: bytes) -> KeyValue:
-        return WatchedViews(self._store.namespaced(prefix), self._watch, self._reading)
+        return WatchedViews(self._store.namespaced(prefix), self._database, self._prefix + prefix)
 
     def close(self) -> None:
         if self._is_root:
-            with self._reading:
+            with self._database.reading:
                 self._store.close()
 
-    def _in_steps(self, rows: Iterator[T]) -> Iterator[T]:
-        """Yield `rows`, reading further ahead the more of them are wanted."""
-        count = 2
+    def _kept(self, reads: KeptReads) -> _Kept:
+        kept: _Kept | None = reads.get(self)
+        if kept is None:
+            kept = reads[self] = _Kept(self._database.last_write, reads.attempts)
+        elif kept.attempt != reads.attempts:
+            kept.attempt = reads.attempts
+            kept.drop_written(self._prefix)
+        return kept
+
+    def _look_up(self, keys: list[bytes], values: dict[bytes, bytes | None]) -> None:
+        keys = [key for key in keys if key not in values]  # Several callers may have waited for it.
+        values.update(zip(keys, self._store.get_many(keys), strict=True))
+
+    def _in_steps(self, step: _Step, steps: dict[_Step, list[Row]]) -> Iterator[Row]:
+        """Yield a range of rows, reading further ahead the more of them are wanted.
+
+        Two steps may see the store before and after a running checkpoint's write. That is harmless,
+        because the views hold all of that checkpoint's rows in memory until it has ended.
+        """
         while True:
-            some = self._read(lambda wanted: list(islice(rows, wanted)), count)
-            yield from some
-            if len(some) < count:
+            if step not in steps:
+                self._database.read(partial(self._take_step, step, steps))
+            yield from (rows := steps[step])
+            if len(rows) < step.limit:
                 return
-            count = min(2 * count, _ROWS_MAX)
+            step = _Step(rows[-1][0] + b"\0", step.stop, min(2 * step.limit, _ROWS_MAX))
 
-    def _read(self, call: Callable[[*Ts], T], *args: *Ts) -> T:
-        def locked() -> T:
-            with self._reading:
-                return call(*args)
+    def _take_step(self, step: _Step, steps: dict[_Step, list[Row]]) -> None:
+        if step not in steps:
+            steps[step] = list(islice(self._store.scan(step.start, step.stop), step.limit))
 
-        return self._watch.read(locked)
+
+def _end(prefix: bytes, stop: bytes | None) -> bytes:
+    """Return a full key that is not below the end of a range. No key is this long."""
+    return prefix + (b"\xff" * 1024 if stop is None else stop)

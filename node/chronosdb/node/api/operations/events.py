@@ -14,7 +14,7 @@ from chronosdb.node.api.resources import on_topic
 from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
-from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
+from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
@@ -139,7 +139,7 @@ class EventOperations(BaseSession):
         If that needs a disk read, return an async function that the caller must run to finish.
         """
         leader = await self._partition(topic, partition, partitions)
-        with suppress(ReadStalled):
+        with suppress(ReadNeeded):
             found = briefly(leader.find, message_id)
             if found is None:
                 done(events.NO_EVENT)

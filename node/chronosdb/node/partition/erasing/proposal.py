@@ -1,4 +1,4 @@
-"""The write request that erases events."""
+"""The proposal that erases events."""
 
 from __future__ import annotations
 

@@ -12,6 +12,7 @@ Client-generated ids ascend, so ids above the highest saved one skip the tables.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from functools import partial
 from itertools import chain, islice
 from typing import Final, NamedTuple
 
@@ -29,6 +30,7 @@ from chronosdb.node.partition.views.id_table import (
     entries_of,
     search,
 )
+from chronosdb.node.runtime.loop_reads import once
 from chronosdb.sched import PendingSet
 from chronosdb.wal import KeyValue
 
@@ -40,6 +42,8 @@ _LEGACY: Final = b"id:"
 _LEGACY_BATCH: Final = 65_536
 #: Ids hashed per call, which holds the GIL for about half a millisecond.
 _HASH_BATCH: Final = 4096
+#: Ids searched at a time. Each that is found may hold a block of 4.5 KiB in memory meanwhile.
+_SEARCH_BATCH: Final = 4096
 
 _decode_catalog: Final = msgspec.msgpack.Decoder(Catalog).decode
 
@@ -214,7 +218,14 @@ class DedupIndex(View):
 
     def _find_saved(self, ids: Sequence[bytes]) -> dict[bytes, int]:
         catalog, retained, filters = self._saved
-        found = search(self._tables, filters.items(), ids)
+        if len(ids) <= _SEARCH_BATCH:
+            found = search(self._tables, filters.items(), ids)
+        else:
+            found = {}
+            for at in range(0, len(ids), _SEARCH_BATCH):
+                some = tuple(ids[at : at + _SEARCH_BATCH])
+                find = partial(search, self._tables, filters.items(), some)
+                found |= once((self, tuple(filters), some), find)
         if catalog.legacy is not None:
             for message_id, raw in zip(ids, self._legacy.get_many(ids), strict=True):
                 if raw is not None:

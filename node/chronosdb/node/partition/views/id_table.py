@@ -112,14 +112,9 @@ class Table(NamedTuple):
             words[start : start + PAGE_BLOCKS * _BLOCK_LINES] = lines
         return words
 
-    def read_offset(self, store: KeyValue, digest: bytes) -> int:
-        """Read the offset that is stored for a digest; -1 if there is none."""
-        number = _DIGEST.unpack(digest)[0] * self.blocks >> 32
-        [block] = _read(store, [self._block_key(number)])
-        at = block.find(digest)
-        while at > 0 and at % _ENTRY.size:
-            at = block.find(digest, at + 1)
-        return -1 if at < 0 else int(_ENTRY.unpack_from(block, at)[1])
+    def key_for(self, digest: bytes) -> bytes:
+        """Return the key of the block that holds a digest, if this table does."""
+        return self._block_key(_DIGEST.unpack(digest)[0] * self.blocks >> 32)
 
     def _blocks_of(self, page: int) -> range:
         return range(page * PAGE_BLOCKS, min(self.blocks, (page + 1) * PAGE_BLOCKS))
@@ -136,12 +131,25 @@ def search(
 ) -> dict[bytes, int]:
     """Return the highest offset of each id that is in any table, given with its filter."""
     digests = list(map(xxh3_128_digest, ids))
+    probes = list((_probe_few if len(ids) <= _FEW else _probe_many)(tables, digests))
     found: dict[bytes, int] = {}
-    for table, i in (_probe_few if len(ids) <= _FEW else _probe_many)(tables, digests):
-        highest = found.get(ids[i], -1)
-        if table.stop > highest and (offset := table.read_offset(store, digests[i])) > highest:
+    if not probes:
+        return found
+    keys = [table.key_for(digests[i]) for table, i in probes]
+    distinct = list(dict.fromkeys(keys))
+    blocks = dict(zip(distinct, _read(store, distinct), strict=True))
+    for key, (_, i) in zip(keys, probes, strict=True):
+        if (offset := _offset_in(blocks[key], digests[i])) > found.get(ids[i], -1):
             found[ids[i]] = offset
     return found
+
+
+def _offset_in(block: bytes, digest: bytes) -> int:
+    """Return the offset that a block stores for a digest; -1 if there is none."""
+    at = block.find(digest)
+    while at > 0 and at % _ENTRY.size:
+        at = block.find(digest, at + 1)
+    return -1 if at < 0 else int(_ENTRY.unpack_from(block, at)[1])
 
 
 def entries_of(ids: Collection[bytes], offsets: Iterable[int]) -> Entries:

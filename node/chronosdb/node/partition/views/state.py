@@ -40,6 +40,8 @@ from chronosdb.node.partition.views.producers import Producers
 from chronosdb.node.partition.views.receipts import Receipts
 from chronosdb.node.partition.views.timer_memory import TimerMemory
 from chronosdb.node.partition.views.timers import Timers
+from chronosdb.node.runtime.disk_watch import DiskWatch
+from chronosdb.node.runtime.loop_reads import CURRENT
 from chronosdb.sched import CorruptStateError
 from chronosdb.wal import KeyValue, Log, Record
 
@@ -76,6 +78,8 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     #: See `Outcomes.known_from`. None in a checkpoint of 0.2.0 or earlier.
     outcomes_from: int | None = None
     deleted_below: int = 0
+    #: How far the log was durable, with the journal's help. None in a checkpoint before 0.4.0.
+    synced_lsn: int | None = None
 
 
 _decode_meta: Final = msgspec.msgpack.Decoder(_Meta).decode
@@ -94,10 +98,13 @@ class PartitionState:
         store: KeyValue,
         now_ms: int,
         memory: TimerMemory | None = None,
+        *,
+        watch: DiskWatch | None = None,
     ) -> None:
         self._log = log
         self._log_id = log_id
         self._store = store
+        self._watch = watch or DiskWatch()
         memory = memory or TimerMemory()
         self._dedup_memory = memory.dedup
         #: Each view with the prefix of its keys. A view may need earlier ones when it loads.
@@ -358,12 +365,28 @@ class PartitionState:
         self.age.observe(now_ms, monotonic_ms, self.applied_ms, applied)
 
     def window_at(self, log_ms: int, window_ms: int) -> Place:
-        """Return the point in the log where a dedup window that ends at time `log_ms` begins."""
-        since_ms = self.age.credible(log_ms) - window_ms
-        first = first_since(self._log, since_ms)
-        if first is None:
-            return Place(self._log.end_lsn, self._log.next_offset)
-        return max(Place(first.lsn, first.offset), self.age.older_than(window_ms))
+        """Return the point in the log where a dedup window that ends at time `log_ms` begins.
+
+        After a slow read, this is the point for the time at which the read began. A window that
+        kept moving could need another read for ever, and an earlier start only keeps more.
+        """
+        since_ms, reads = self.age.credible(log_ms) - window_ms, CURRENT.reads
+        kept: dict[int, tuple[int, Place]] = {} if reads is None else reads.setdefault(self, {})
+
+        def is_missing() -> bool:
+            return window_ms not in kept or kept[window_ms][0] > since_ms
+
+        def read() -> None:
+            if is_missing():  # Several callers may have waited for it.
+                end = Place(self._log.end_lsn, self._log.next_offset)
+                first = first_since(self._log, since_ms)
+                kept[window_ms] = since_ms, end if first is None else Place(first.lsn, first.offset)
+
+        if reads is None:
+            read()
+        elif is_missing():
+            self._watch.read(read)
+        return max(kept[window_ms][1], self.age.older_than(window_ms))
 
     def slide_window(self, log_ms: int, window_ms: int) -> None:
         """Move the dedup window so that it ends at time `log_ms`.
@@ -407,6 +430,7 @@ class PartitionState:
             min(self.applied_lsn, self._log.flushed_lsn),
             self.outcomes.known_from,
             self.deleted_below,
+            min(self.applied_lsn, self._log.synced_lsn),
         )
         first = self._log.segments()[0].start.position
         cut = Cut(self.applied_lsn, first, reached.offset, window.lsn)
@@ -451,7 +475,7 @@ class PartitionState:
         if meta.version not in {_VIEWS_VERSION, _CONVERTIBLE_VERSION}:
             return False
         if not self._log.start_lsn <= meta.applied_lsn <= self._log.end_lsn:
-            # The views are ahead of the log: a power cut with fsync mode `periodic`.
+            # `OpenPartition` reports a log that ends too early; see node/RECOVERY.md.
             return False
         checkpoint_chain.verify(self._store)
         self.applied_lsn = self.saved_lsn = meta.applied_lsn
@@ -473,9 +497,8 @@ class PartitionState:
 
     def _reset(self) -> None:
         """Discard all state derived from the log, in memory and in the key-value store."""
-        if self._store.get(_META_KEY) is not None:
-            # First, so that a crash cannot leave half of the rows looking like a checkpoint.
-            self._store.write((), [_META_KEY])
+        # First, so that a crash cannot leave half of the rows looking like a checkpoint.
+        discard_checkpoint(self._store)
         self._store.delete_range(b"", b"\xff")
         for _, view in self._views:
             view.clear()
@@ -538,9 +561,28 @@ def saved_meta(store: KeyValue) -> _Meta | None:
 
 
 def durable_lsn(store: KeyValue, log_id: bytes) -> int:
-    """Return the LSN known to be synced at the last checkpoint.
+    """Return the LSN up to which the log's own files were synced at the last checkpoint.
 
     Bad bytes below it are corruption, not a torn write.
     """
     meta = saved_meta(store)
     return meta.durable_lsn if meta is not None and meta.log_id == log_id else 0
+
+
+def acknowledged_lsn(store: KeyValue, log_id: bytes, *, is_periodic: bool = False) -> int:
+    """Return the LSN up to which the log was durable at the last checkpoint, with the journal.
+
+    Once the journal is replayed, a log that ends below it has lost acknowledged records.
+    """
+    meta = saved_meta(store)
+    if meta is None or meta.log_id != log_id:
+        return 0
+    if meta.synced_lsn is not None:
+        return meta.synced_lsn
+    return 0 if is_periodic else meta.applied_lsn
+
+
+def discard_checkpoint(store: KeyValue) -> None:
+    """Have the next recovery rebuild a partition's views from its log."""
+    if store.get(_META_KEY) is not None:
+        store.write((), [_META_KEY])

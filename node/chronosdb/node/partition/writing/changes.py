@@ -1,4 +1,4 @@
-"""Write requests that cancel or reschedule pending events.
+"""Proposals that cancel or reschedule pending events.
 
 A single task handles these requests and also fires events, so the two cannot race. Whichever is
 written to the log first wins.
@@ -15,7 +15,8 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.staging import ReadNeeded, Staging
+from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.wal import Draft
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, InvalidArgument

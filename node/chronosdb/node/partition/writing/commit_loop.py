@@ -4,7 +4,7 @@ In each turn, the partitions that have work decide their next records and stage 
 then makes all of those durable with one write and one fsync. Requests that arrive meanwhile form
 the next turn, so the cost of a commit is shared more widely as the load grows.
 
-Records that the journal does not accept go straight to their log, in their partition's own task.
+Each log's `LogWriter` decides which records go this way.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from typing import Final, TypeVar, final
 
 import trio
 
-from chronosdb.node.partition.writing.counters import DiskCounters
+from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.runtime.agenda import Agenda, Work
 from chronosdb.node.runtime.environment import Environment
@@ -49,8 +49,8 @@ class CommitLoop:
         self._disk = DiskMonitor("the journal", counters)
         self._journal: Journal | None = None
         self._is_allowed: Callable[[], bool] = lambda: False
-        #: Whether the journal takes entries in this turn.
-        self._is_open = False
+        #: Why the journal takes no entries in this turn; None if it does.
+        self._closed: Bypass | None = Bypass.JOURNAL_OFF
         #: Whether a write was turned away, which makes it worth preparing the journal.
         self._is_wanted = False
         self._reserve_after_s = -inf
@@ -63,29 +63,31 @@ class CommitLoop:
         self._has_entries = Signal()
         self._must_trim = Signal()
         #: Whether the journal is to be deleted, and so must take no entries.
-        self._is_cramped = False
+        self._is_low_on_space = False
         self._trimming = trio.Lock()
         #: Set when the next trim to begin has ended.
         self._trimmed = trio.Event()
         #: Blocking work on the journal, for the end of the next turn.
-        self._errand: Callable[[], Awaitable[None]] | None = None
+        self._job: Callable[[], Awaitable[None]] | None = None
 
     def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
         """Commit through `journal` whenever `is_allowed` returns True."""
         self._journal, self._is_allowed = journal, is_allowed
 
-    def accepts(self, log: Log, lock: trio.Lock, nbytes: int) -> bool:
-        """Tell whether the journal takes `nbytes` for a log now. Only `writers` may stage."""
+    def ask_for_journal(self) -> Bypass | None:
+        """Return why the journal takes no entries in this turn, and prepare it for the next."""
         self._is_wanted = True
-        if not self._is_open or self._is_cramped or lock.locked():
-            return False
+        return Bypass.LOW_ON_SPACE if self._is_low_on_space else self._closed
+
+    def has_room(self, nbytes: int) -> bool:
+        """Tell whether the open journal has allocated space for `nbytes` more of records."""
         assert self._journal is not None
-        return self._journal.accepts(log, nbytes)
+        return self._journal.has_room(nbytes)
 
     def append(
         self, log: Log, lock: trio.Lock, drafts: Sequence[Draft], committed_lsn: int, stored: Work
     ) -> list[Record]:
-        """Stage records that `accepts` allowed. Hold `lock` until they are durable; call `stored`."""
+        """Stage records for a `LogWriter`. Hold `lock` until they are durable; call `stored`."""
         assert self._journal is not None
         records = self._journal.append(log, drafts, committed_lsn)
         self._hold(log, lock, stored)
@@ -109,7 +111,7 @@ class CommitLoop:
     def free_space(self) -> None:
         """Delete the journal soon, because the disk is nearly full."""
         if self._journal is not None and self._journal.nbytes:
-            self._is_cramped = True
+            self._is_low_on_space = True
             self._has_entries.set()
             self._must_trim.set()
 
@@ -145,15 +147,15 @@ class CommitLoop:
                     run = self._threads.run_inline if self._disk.is_fast() else self._threads.run
                     await run(self._write, trio.lowlevel.current_clock().current_time)
                     self.senders.run_after(self._finish)
-                if self._errand is not None:
-                    errand, self._errand = self._errand, None
-                    await errand()
+                if self._job is not None:
+                    job, self._job = self._job, None
+                    await job()
                 if self._is_wanted:
                     await self._prepare()
 
     async def close(self) -> None:
         """Stop using the journal, sync its logs and delete it."""
-        self._is_allowed, self._is_open = lambda: False, False
+        self._is_allowed, self._closed = lambda: False, Bypass.JOURNAL_OFF
         async with self._trimming:
             await self._clear()
 
@@ -183,13 +185,17 @@ class CommitLoop:
     async def _prepare(self) -> None:
         """Decide whether the journal takes the next turn's records, and allocate space for them."""
         journal, self._is_wanted = self._journal, False
-        if journal is None or self._is_cramped or not (self._is_open or self._is_allowed()):
+        if (
+            journal is None
+            or self._is_low_on_space
+            or not (self._closed is None or self._is_allowed())
+        ):
             return
         nbytes = journal.nbytes
         if nbytes >= _TRIM_BYTES and not self._trimming.locked():
             self._must_trim.set()
-        self._is_open = nbytes < JOURNAL_BYTES_MAX
-        if self._is_open and journal.is_low and trio.current_time() >= self._reserve_after_s:
+        self._closed = None if nbytes < JOURNAL_BYTES_MAX else Bypass.JOURNAL_FULL
+        if self._closed is None and journal.is_low and trio.current_time() >= self._reserve_after_s:
             try:
                 await self._threads.run(journal.reserve)
             except DiskFull:
@@ -204,18 +210,18 @@ class CommitLoop:
                 await self._must_trim.wait()
             async with self._trimming:
                 trimmed, self._trimmed = self._trimmed, trio.Event()
-                if self._is_cramped or (self._unflushed and not await self._trim()):
+                if self._is_low_on_space or (self._unflushed and not await self._trim()):
                     await self._clear()
                 trimmed.set()
 
     async def _clear(self) -> None:
         """Sync the logs and delete the whole journal. Writes go to their logs meanwhile."""
         if (journal := self._journal) is not None:
-            self._is_cramped = True
+            self._is_low_on_space = True
             await self._between_turns(self._begin_flush)
             await self._flush()
             await self._between_turns(partial(self._threads.run, journal.clear))
-            self._is_cramped = False
+            self._is_low_on_space = False
             self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
 
     async def _trim(self) -> bool:
@@ -256,9 +262,9 @@ class CommitLoop:
         """Run `work` in the loop's task, while nothing is staged. The caller holds `_trimming`."""
         result = Future[T]()
 
-        async def errand() -> None:
+        async def job() -> None:
             result.set(await work())
 
-        self._errand = errand
+        self._job = job
         self.writers.soon(lambda: None)
         return await result.get()

@@ -1,10 +1,10 @@
 """The committer: the only writer of a partition's log and state, on its leader.
 
 In a turn of the commit loop it makes a *write group* of the queued proposals and the events that
-came due, and stages the group's records. Followers receive them during the journal's fsync. Once a
-quorum has them, the committer applies them, and only then responds. One group is under way at a
-time. The committer's own task does what must wait for the disk: reads, writes that bypass the
-journal, and deletions. The first failed write or sync stops the node (fail-stop, guarantee I15).
+came due, and gives the group's records to the log writer. Followers receive them during the fsync.
+Once a quorum has them, the committer applies them, and only then responds. One group is under way
+at a time; `phases.py` lists its steps. The committer's own task does what must wait for the disk:
+reads, direct writes and deletions. The first failed write or sync stops the node (guarantee I15).
 """
 
 from __future__ import annotations
@@ -17,37 +17,45 @@ from operator import attrgetter
 from typing import Final
 
 import trio
-from msgspec import Struct
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
-from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import NOTHING, Due, joined
 from chronosdb.node.partition.stored.reader import Fired, Stored
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.checkpointer import Checkpointer
-from chronosdb.node.partition.writing.coalescing import Published, coalesce, gather_singles
+from chronosdb.node.partition.writing.coalescing import gather_singles
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.partition.writing.deciding import READ_ERRORS, READS_MAX, Decisions, WriteGroup
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
+from chronosdb.node.partition.writing.log_writer import LogWriter
+from chronosdb.node.partition.writing.phases import (
+    AT_REST,
+    CLOSED,
+    DECIDING,
+    DROPPING,
+    IDLE,
+    READING,
+    REPLICATING,
+    STORING,
+    Answers,
+    Cycle,
+    Phase,
+    copy_error,
+)
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
 from chronosdb.node.partition.writing.proposals import PublishProposal
-from chronosdb.node.partition.writing.staging import Proposal, ReadNeeded, Staging
+from chronosdb.node.partition.writing.staging import Proposal, Staging
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
-from chronosdb.node.runtime.loop_reads import ReadStalled, briefly
+from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import (
-    SEAL_KIND,
     CorruptRecord,
     DiskFull,
-    Draft,
     Log,
-    OutOfFiles,
-    OutOfRange,
     Record,
     TooLarge,
 )
@@ -55,8 +63,6 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded, Tim
 
 #: Timers (16 bytes each) may fill a sixteenth of a write group, so bursts cannot starve publishes.
 _FIRE_SHARE: Final = 16 * 16
-#: A write group is closed after this many disk reads for its proposals, because timers wait for it.
-_READS_MAX: Final = 16
 #: Moving the dedup window reads the log. A proposal that finds a known id needs a window this
 #: recent; without such proposals, it moves after a thousandth of its length, or the maximum.
 _WINDOW_CHECK_MS: Final = 1000
@@ -96,63 +102,10 @@ class CommitOptions:
     #: delay a timer by more than a few milliseconds.
     group_bytes: int = 4 * 1024 * 1024
 
-
-class _Group(Struct, frozen=True):
-    """The requests and records of one group commit, ready to append to the log."""
-
-    proposals: list[Proposal]
-    drafts: Sequence[Draft]
-    #: Each with its offsets by id.
-    published: Sequence[Published]
-    #: Taken out of the wheel for this group.
-    expired: Due
-    #: `expired`, plus this group's new events that are already due.
-    fired: Due
-    #: Whether it stores new data, which must stay out of the disk's emergency reserve.
-    adds_data: bool
-    nbytes: int
-
-
-class _Decisions(Struct):
-    """The write requests of a group commit, split into accepted, refused and awaiting a read."""
-
-    staging: Staging
-    accepted: list[Proposal] = []
-    drafts: list[Draft] = []
-    refused: list[tuple[Proposal, ChronosError]] = []
-    reads: list[tuple[Proposal, ReadNeeded]] = []
-    #: The due timers, which are out of the wheel.
-    expired: Due = NOTHING
-
-    def add(self, proposal: Proposal) -> None:
-        """Decide a request, unless the group already needs too many reads."""
-        if len(self.reads) == _READS_MAX:
-            return
-        try:
-            draft = proposal.decide(self.staging)
-        except ReadNeeded as needed:
-            self.reads.append((proposal, needed))
-        except ChronosError as error:
-            self.refused.append((proposal, error))
-        except (CorruptRecord, OutOfFiles, OutOfRange) as error:
-            self.refused.append((proposal, errors.from_log_error(error)))
-        else:
-            self.accepted.append(proposal)
-            if draft is not None:
-                self.drafts.append(draft)
-
-    def add_singles(self, singles: Sequence[PublishProposal]) -> None:
-        """Decide one-event publishes, all at once if each of them can be stored."""
-        try:
-            draft = None if self.reads else PublishProposal.decide_together(singles, self.staging)
-        except (ChronosError, CorruptRecord, OutOfFiles, OutOfRange):
-            draft = None
-        if draft is None:
-            for single in singles:
-                self.add(single)
-        else:
-            self.accepted += singles
-            self.drafts.append(draft)
+    @property
+    def sync_interval_ms(self) -> int | None:
+        """How long a write may stay unsynced; None if each is synced before its response."""
+        return self.fsync_interval_ms if self.fsync == "periodic" else None
 
 
 class Committer:
@@ -174,7 +127,6 @@ class Committer:
         replication: Replication | None = None,
     ) -> None:
         self._env = env
-        self._name = name
         #: None on a standalone node.
         self._replication = replication
         self._loop = loop
@@ -186,7 +138,15 @@ class Committer:
         self._options = options
         self._counters = counters
         self._limits = limits
-        self._disk = DiskMonitor(f"partition {name}", counters.disk)
+        self._writer = LogWriter(
+            env.threads,
+            loop,
+            log,
+            lock,
+            sync_interval_ms=options.sync_interval_ms,
+            counters=counters.disk,
+            name=name,
+        )
         #: Called when `end_position` has grown.
         self.on_fired: Callable[[], None] = lambda: None
         self._checkpointer = Checkpointer(
@@ -203,28 +163,18 @@ class Committer:
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
         )
-        #: Whether a queued proposal is awaited.
-        self._is_urgent = False
-        #: The proposals of a group to decide again, alone, before any in the queue.
-        self._again: Sequence[Proposal] | None = None
+        self._cycle = Cycle()
+        #: Committed publishes with acks=all, each with the LSN that all in-sync replicas need.
+        self._deferred: deque[tuple[int, Proposal]] = deque()
+        self._answers = Answers()
+        #: While STORING and REPLICATING: the group, and its records once they are in the log.
+        self._written: tuple[WriteGroup, Sequence[Record]] | None = None
         #: The next job of the committer's task, and the signal for it.
         self._job: Callable[[], Awaitable[None]] | None = None
         self._wake = Signal()
-        self._stopping = False
+        self._paused = self._stopping = False
         #: The error for all requests once this leader is deposed.
         self._refusal: ChronosError | None = None
-        #: Committed publishes with acks=all, each with the LSN that all in-sync replicas need.
-        self._deferred: deque[tuple[int, Proposal]] = deque()
-        self._paused = False
-        #: Whether no turn may begin a write group: one is under way, or `run` is not active.
-        self._is_busy = True
-        #: The group under way and its records, from when they are in the log.
-        self._written: tuple[_Group, Sequence[Record]] | None = None
-        self._in_hand: list[Proposal] = []  # Those whose I/O this partition's task waits for.
-        #: The group's unanswered proposals, from when the records are durable here.
-        self._waiting: Sequence[Proposal] | None = None
-        #: `periodic` only: when the unsynced groups must be synced, on the monotonic clock.
-        self._sync_due_ms: int | None = None
         self._window_checked_ms = self._window_check_ms = 0
         #: A requested deletion of segments: the new start LSN and the caller's future.
         self._drop: tuple[int, Future[ChronosError | None]] | None = None
@@ -249,36 +199,28 @@ class Committer:
             NotLeader: this node no longer leads the partition.
         """
         if self._refusal is not None:
-            raise _copy_error(self._refusal)
+            raise copy_error(self._refusal)
         if self._stopping:
             raise Overloaded("the node is shutting down; try again when it is back")
-        if not awaited:
+        if awaited:
+            if type(proposal) is not PublishProposal:
+                self.hurry()
+            if self._queue.add(proposal) and self._cycle.phase is IDLE:
+                self._loop.writers.soon(self._turn)
+        else:
             self._queue.linger(proposal, self._env.clock.now_ms() + _LINGER_MS)
             self._loop.writers.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
-            return
-        if type(proposal) is not PublishProposal:
-            self._end_linger()
-        self._queue.add(proposal)
-        self._request_turn()
+        self._answers.owed.add(id(proposal))
 
     def hurry(self) -> None:
         """Commit the proposals that nobody awaited without waiting for others."""
-        self._end_linger()
-        if self._queue:
-            self._request_turn()
-
-    def _end_linger(self) -> None:
         if self._queue.end_linger():
             self._loop.writers.cancel(self.hurry)
-
-    def _request_turn(self) -> None:
-        if not self._is_urgent:
-            self._is_urgent = True
-            if not self._is_busy:
+            if self._cycle.phase is IDLE:
                 self._loop.writers.soon(self._turn)
 
     async def drop_before(self, lsn: int) -> None:
-        """Delete the log segments below `lsn`, between two group commits.
+        """Delete the log segments below `lsn`, between two write groups.
 
         Raises:
             Overloaded: the disk is too full to record the new start, or the partition is stopping.
@@ -286,7 +228,7 @@ class Committer:
         """
         async with self._checkpointer.saving:
             if self._refusal is not None:
-                raise _copy_error(self._refusal)
+                raise copy_error(self._refusal)
             if self._stopping:
                 raise Overloaded("the node is shutting down")
             assert self._drop is None
@@ -310,7 +252,7 @@ class Committer:
         return self._log.has_space()
 
     def reconfigure(self, options: CommitOptions, limits: Limits) -> None:
-        """Apply changed topic settings from the next group commit on."""
+        """Apply changed topic settings from the next write group on."""
         if options.dedup_window_ms != self._options.dedup_window_ms:
             self._window_checked_ms = 0
         self._options, self._limits = options, limits
@@ -318,7 +260,7 @@ class Committer:
     def stop(self) -> None:
         """Finish the queued writes, write a checkpoint, and make `run` return."""
         self._stopping = True
-        self._end_linger()
+        self.hurry()
         self._schedule()
 
     def pause(self, paused: bool) -> None:
@@ -328,8 +270,13 @@ class Committer:
 
     @property
     def is_writing(self) -> bool:
-        """Whether a group commit is in progress; one may still be finishing after a pause."""
-        return self._is_busy
+        """Whether a write group is in progress; one may still be finishing after a pause."""
+        return self._cycle.phase not in AT_REST
+
+    def activity(self) -> tuple[Phase, float]:
+        """Return the phase, and for how many seconds the work under way has lasted."""
+        phase = self._cycle.phase
+        return phase, 0.0 if phase in {IDLE, CLOSED} else trio.current_time() - self._cycle.began_s
 
     def depose(self, error: ChronosError) -> None:
         """Stop the write loop after a loss of leadership, failing queued requests with `error`.
@@ -339,21 +286,12 @@ class Committer:
         self._refusal = error
         self._schedule()
         self.replicated()
-        self._loop.senders.soon(self._refuse_unstored)
-
-    def _refuse_unstored(self) -> None:
-        """Refuse the proposals that wait for this node's disk, which may hang."""
-        assert self._refusal is not None
-        if self._written is not None and self._waiting is None:
-            self._in_hand = self._written[0].proposals
-        unanswered = [*self._in_hand, *self._take_unanswered()]
-        self._in_hand.clear()
-        for proposal in unanswered:
-            proposal.refused(_copy_error(self._refusal))
+        # Not left to `run`, because the task may be waiting for a disk that hangs.
+        self._loop.senders.soon(partial(self._refuse_unanswered, error))
 
     def replicated(self) -> None:
         """Respond to the proposals that followers have now stored."""
-        if self._waiting is not None or self._deferred:
+        if self._cycle.phase is REPLICATING or self._deferred:
             self._loop.senders.soon(self._respond)
 
     async def run(self) -> None:
@@ -365,13 +303,14 @@ class Committer:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(unless_corrupt, self._replication, self._checkpointer.run)
             nursery.start_soon(self._loader.run)
+            nursery.start_soon(self._writer.run)
             try:
                 await self._run_jobs()
             finally:
-                self._is_busy = True
+                self._cycle.phase = CLOSED
                 self._loop.writers.cancel(self._turn)
             # After a clean stop, only committed publishes with acks=all can still be waiting.
-            self._refuse_all(self._refusal or Timeout("the node is shutting down; try again"))
+            self._close(self._refusal or Timeout("the node is shutting down; try again"))
             nursery.cancel_scope.cancel()
         if self._refusal is not None:
             return
@@ -381,253 +320,124 @@ class Committer:
             await self._checkpointer.save()
 
     async def _run_jobs(self) -> None:
-        self._end_group()
-        while self._is_busy or not self._is_over:
+        self._rest(IDLE)
+        while self._cycle.phase not in AT_REST or not self._is_over:
             await self._wake.wait()
             job, self._job = self._job, None
             if job is not None:
-                try:
-                    await job()
-                except CorruptRecord as error:
-                    step_down(self._replication, error)
-                    self._end_group()
+                await job()
 
     @property
     def _is_over(self) -> bool:
-        has_work = bool(self._queue or self._again) or self._drop is not None
+        has_work = self._cycle.phase is not IDLE or bool(self._queue) or self._drop is not None
         return self._refusal is not None or (self._stopping and not has_work)
 
     def _in_task(self, job: Callable[[], Awaitable[None]]) -> None:
         self._job = job
         self._wake.set()
 
-    def _end_group(self) -> None:
-        self._is_busy = False
+    def _rest(self, phase: Phase) -> None:
+        """Enter a phase that ends with a turn of the commit loop."""
+        self._cycle.enter(phase)
         self._schedule()
 
     def _schedule(self) -> None:
         """Ask the commit loop for the next turn, or end the task if there will be none."""
-        if self._is_busy:
+        if (phase := self._cycle.phase) not in AT_REST:
             return
         if (self._stopping or self._refusal is not None) and self._is_over:
             self._wake.set()
         elif self._paused:
             return
-        elif self._is_urgent or self._stopping or self._again is not None or self._drop:
+        elif phase is DECIDING or self._drop or self._queue:
             self._loop.writers.soon(self._turn)
-        elif (due_ms := self._next_deadline_ms()) is not None:
-            self._loop.writers.at(due_ms, self._turn)
+        elif (due_ms := self._state.timers.next_wakeup_ms()) is not None:
+            self._loop.writers.at(due_ms + -due_ms % self._options.tick_ms, self._turn)
 
     def _turn(self) -> None:
-        """Begin the next write group."""
-        if self._is_busy or self._paused or self._refusal is not None:
+        """Begin the next write group, or decide the present one again."""
+        cycle = self._cycle
+        if cycle.phase not in AT_REST or self._paused or self._refusal is not None:
             return
         if self._stopping and self._is_over:
             return
-        self._is_busy = True
-        if self._drop is not None:
-            self._in_task(self._drop_segments)
-            return
+        now_ms = self._env.clock.now_ms()
+        if cycle.phase is IDLE:
+            if self._drop is not None:
+                cycle.begin(DROPPING, [], now_ms)
+                self._in_task(self._drop_segments)
+                return
+            self._begin_group(now_ms)
         try:
-            # This may hit corruption, so it runs while `_refuse_all` can reach every proposal.
-            now_ms = self._env.clock.now_ms()
-            if not 0 <= now_ms - self._window_checked_ms < self._window_check_ms:
-                briefly(self._slide_window, now_ms)
-            if now_ms >= self._queue.linger_ends_ms:
-                self._end_linger()
-            proposals = self._admit(self._queue.take()) if self._again is None else self._again
-            self._again = None
-            self._is_urgent = bool(self._queue)
-            self._commit(proposals, now_ms)
-        except ReadStalled as stalled:
-            self._in_task(partial(self._wait_for_read, stalled))
+            decisions = cycle.reads.attempt(self._decide, cycle.proposals, now_ms)
+        except ReadNeeded as needed:  # The dedup window or the timers need it.
+            self._read([(None, needed)])
         except CorruptRecord as error:
             step_down(self._replication, error)
-            self._end_group()
-
-    def _admit(self, proposals: Sequence[Proposal]) -> Sequence[Proposal]:
-        """Return the write requests that may proceed, refusing publishes if checkpoints lag."""
-        if not (proposals and self._checkpointer.is_lagging):
-            return proposals
-        self._checkpointer.changed()  # A new leader inherits the lag before it has written anything.
-        admitted = []
-        for proposal in proposals:
-            if proposal.sheddable and not proposal.exclusive:
-                self._counters.throttled += 1
-                proposal.refused(
-                    Overloaded(
-                        f"checkpoints of topic {self._limits.topic!r} lag behind its log because the"
-                        " node's disk is slow or full; nothing was stored: try again, more slowly"
-                    )
-                )
+        else:
+            if decisions.reads:
+                self._read(decisions.reads)
             else:
-                admitted.append(proposal)
-        return admitted
+                self._store(decisions)
 
-    def _take_unanswered(self) -> list[Proposal]:
-        self._end_linger()
-        unanswered = [
-            *(one for _, one in self._deferred),
-            *(self._again or ()),
-            *self._queue.take_all(),
-        ]
+    def _begin_group(self, now_ms: int) -> None:
+        if now_ms >= self._queue.linger_ends_ms and self._queue.end_linger():
+            self._loop.writers.cancel(self.hurry)
+        self._cycle.begin(DECIDING, self._queue.take(), now_ms)
+        if self._cycle.proposals and self._checkpointer.is_lagging:
+            self._throttle()
+
+    def _throttle(self) -> None:
+        """Refuse the group's publishes, because checkpoints lag."""
+        self._checkpointer.changed()  # A new leader inherits the lag before it has written anything.
+        shed = [one for one in self._cycle.proposals if one.sheddable and not one.exclusive]
+        self._counters.throttled += len(shed)
+        message = (
+            f"checkpoints of topic {self._limits.topic!r} lag behind its log because the"
+            " node's disk is slow or full; nothing was stored: try again, more slowly"
+        )
+        self._refuse(shed, Overloaded(message))
+
+    def _refuse(self, proposals: Sequence[Proposal], error: ChronosError) -> None:
+        """Refuse those of `proposals` that are still in the write group."""
+        ids = set(map(id, proposals))
+        every = self._cycle.take()
+        self._cycle.proposals += [one for one in every if id(one) not in ids]
+        self._answers.refuse([one for one in every if id(one) in ids], error)
+
+    def _refuse_unanswered(self, error: ChronosError) -> None:
+        self._loop.writers.cancel(self.hurry)
+        self._queue.end_linger()
+        deferred = [one for _, one in self._deferred]
         self._deferred.clear()
-        self._again = None
-        return unanswered
+        unanswered = [*self._cycle.take(), *deferred, *self._queue.take_all()]
+        self._answers.refuse(unanswered, copy_error(error))
 
-    def _refuse_all(self, error: ChronosError) -> None:
-        """Fail all queued requests, both writes and segment deletions, with `error`."""
-        for proposal in self._take_unanswered():
-            proposal.refused(_copy_error(error))
+    def _close(self, error: ChronosError) -> None:
+        """Fail all that still waits, both proposals and a deletion of segments, with `error`."""
+        self._refuse_unanswered(error)
+        assert not self._answers.owed, "a proposal was neither committed nor refused"
         if self._drop is not None:
             _, future = self._drop
             self._drop = None
-            future.set(_copy_error(error))
+            future.set(copy_error(error))
         for listener in list(self.listeners):
             listener()
 
-    def _next_deadline_ms(self) -> int | None:
-        """Return when the next timer or periodic sync is due."""
-        timer = self._state.timers.next_wakeup_ms()
-        if timer is not None:
-            timer += -timer % self._options.tick_ms
-        if self._sync_due_ms is None:
-            return timer
-        sync = self._env.clock.now_ms() + self._sync_due_ms - self._env.clock.monotonic_ms()
-        return sync if timer is None else min(timer, sync)
-
-    def _commit(self, proposals: Sequence[Proposal], now_ms: int) -> None:
-        try:
-            decisions = briefly(self._decide, proposals, now_ms)
-        except ReadStalled:
-            self._again = proposals
-            raise
-        if decisions.reads:
-            self._in_task(partial(self._read_for, proposals, decisions.reads))
-            return
-        group = self._group_of(decisions)
-        self._loader.changed()
-        is_periodic, log = self._options.fsync == "periodic", self._log
-        if (
-            group.drafts
-            and not is_periodic
-            and group.drafts[0].kind != SEAL_KIND
-            and self._loop.accepts(log, self._lock, group.nbytes)
-        ):
-            committed_lsn = self._state.applied_lsn
-            written = self._loop.append(log, self._lock, group.drafts, committed_lsn, self._stored)
-            self._appended(group, written)
-            return
-        # An exclusive proposal is the only one in its group: see `ProposalQueue.take`.
-        exclusive = bool(proposals) and proposals[0].exclusive
-        sync = exclusive or decisions.staging.has_effects or self._must_sync(bool(group.drafts))
-        if group.drafts or sync:
-            self._in_hand = group.proposals
-            self._in_task(partial(self._write_directly, group, sync))
-        else:
-            self._answer(group.proposals)
-            self._end_group()
-
-    async def _write_directly(self, group: _Group, sync: bool) -> None:
-        """Write a group to the log itself. Followers get its records before the sync."""
-        monotonic_s, run = trio.lowlevel.current_clock().current_time, self._env.threads.run
-        sync_log = partial(self._disk.sync, self._log.sync, monotonic_s)
-        try:
-            async with self._lock:
-                if self._replication is None:
-                    self._appended(group, await run(self._write, group, sync_log if sync else None))
-                else:
-                    self._appended(group, await run(self._write, group, None))
-                    if sync:
-                        await run(sync_log)
-        except DiskFull as error:
-            self._in_hand = []
-            await self._save_space(group, error)
-            self._end_group()
-            return
-        except TooLarge as error:
-            self._in_hand = []
-            self._split(group, error)
-            self._end_group()
-            return
-        self._in_hand = []
-        self._disk.count()
-        self._sync_due_ms = None if sync else (self._sync_due_ms or self._next_sync_ms())
-        self._loop.senders.run_after(self._stored)
-
-    def _appended(self, group: _Group, written: Sequence[Record]) -> None:
-        self._written = group, written
-        if self._replication is not None:
-            self._replication.appended(by_all=Acks.ALL in map(_acks_of, group.proposals))
-
-    def _stored(self) -> None:
-        """Go on with the group under way, which is now durable on this node."""
-        assert self._written is not None
-        group = self._written[0]
-        if group.nbytes:
-            self._counters.disk.group_bytes.add(group.nbytes)
-        if group.published:
-            self._disk.stored()
-        if self._replication is None:
-            self._waiting = group.proposals
-        else:
-            self._replication.synced()
-            self._waiting = waiting = []
-            for proposal in group.proposals:
-                if proposal.acks == Acks.LEADER:
-                    proposal.committed()
-                else:
-                    waiting.append(proposal)
-        self._respond()
-
-    def _respond(self) -> None:
-        """Apply and answer the group under way once a quorum has it, or leadership is lost."""
-        replication, waiting = self._replication, self._waiting
-        if waiting is not None:
-            assert self._written is not None
-            is_committed = replication is None or replication.high_watermark >= self._log.end_lsn
-            if is_committed or self._refusal is not None:
-                written, self._written, self._waiting = self._written, None, None
-                self._conclude(written if is_committed else None, waiting)
-        if self._deferred and replication is not None:
-            lsn = replication.fully_replicated_lsn
-            while self._deferred and self._deferred[0][0] <= lsn:
-                self._deferred.popleft()[1].committed()
-
-    def _conclude(
-        self, committed: tuple[_Group, Sequence[Record]] | None, waiting: Sequence[Proposal]
-    ) -> None:
-        try:
-            if committed is not None:
-                self._apply(*committed)
-        except CorruptRecord as error:
-            step_down(self._replication, error)
-            committed = None
-        if committed is None:
-            self._again = waiting  # Their outcome is unknown; `run` refuses them.
-        else:
-            self._answer(waiting)
-        self._end_group()
-
-    def _answer(self, proposals: Sequence[Proposal]) -> None:
-        for proposal in proposals:
-            if self._replication is not None and proposal.acks == Acks.ALL:
-                # Duplicates wait too: the original may not be on all in-sync replicas yet.
-                self._deferred.append((self._log.end_lsn, proposal))
-                self.replicated()
-            else:
-                proposal.committed()
-
-    def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> _Decisions:
-        """Validate write requests and build their log records, using one clock reading for all.
+    def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> Decisions:
+        """Validate proposals and build their log records, using one clock reading for all.
 
         Nothing is written, so the call is safe to repeat unless it has taken due timers. Retention
         requests also stop consumer groups from starting in segments about to be deleted.
         """
-        state, events, next_offset = self._state, self._events, self._log.next_offset
-        slide = self._slide_window
-        staging = Staging(now_ms, state, state.epoch, events, next_offset, self._limits, slide)
-        decisions = _Decisions(staging)
+        state, slide = self._state, self._slide_window
+        if not 0 <= self._cycle.began_ms - self._window_checked_ms < self._window_check_ms:
+            slide()
+        next_offset = self._log.next_offset
+        staging = Staging(
+            now_ms, state, state.epoch, self._events, next_offset, self._limits, slide
+        )
+        decisions = Decisions(staging)
         for item in gather_singles(proposals) if proposals else ():
             if isinstance(item, list):
                 decisions.add_singles(item)
@@ -638,111 +448,168 @@ class Committer:
             decisions.expired = state.timers.expire(now_ms, limit)
         return decisions
 
-    async def _wait_for_read(self, stalled: ReadStalled) -> None:
-        await stalled.wait()
-        self._is_urgent = True
-        self._end_group()
+    def _read(self, reads: Sequence[tuple[Proposal | None, ReadNeeded]]) -> None:
+        """Have the task make the reads that the group needs, and then decide it again."""
+        cycle = self._cycle
+        cycle.enter(READING)
+        cycle.waits += len(reads)
+        if cycle.waits >= READS_MAX and (last := reads[-1][0]) is not None:
+            self._queue.put_back(cycle.take(cycle.proposals.index(last) + 1))
 
-    async def _read_for(
-        self, proposals: Sequence[Proposal], reads: Sequence[tuple[Proposal, ReadNeeded]]
-    ) -> None:
-        """Read from disk the events that proposals need, and have them decided again."""
-        waiting = list(proposals)
-        if len(reads) == _READS_MAX:
-            stop = waiting.index(reads[-1][0]) + 1
-            self._queue.put_back(waiting[stop:])
-            del waiting[stop:]
-            self._is_urgent = True
-        self._in_hand = waiting
-        for proposal, needed in reads:
-            try:
-                await needed.read()
-            except (CorruptRecord, OutOfFiles, OutOfRange) as error:
-                if proposal in waiting:
-                    proposal.refused(errors.from_log_error(error))
-                    waiting.remove(proposal)
-        self._again, self._in_hand = waiting, []
-        self._end_group()
+        async def read_all() -> None:
+            for proposal, needed in reads:
+                try:
+                    await needed.read()
+                except READ_ERRORS as error:
+                    if proposal is not None:
+                        self._refuse([proposal], errors.from_log_error(error))
+                    elif isinstance(error, CorruptRecord):
+                        step_down(self._replication, error)
+                    else:
+                        raise
+            self._rest(DECIDING)
 
-    def _group_of(self, decisions: _Decisions) -> _Group:
-        """Assemble a group commit: fail refused requests, and add a FIRE record for due timers."""
+        self._in_task(read_all)
+
+    def _store(self, decisions: Decisions) -> None:
+        """Give a decided group to the log writer, or answer it if it writes nothing."""
+        cycle = self._cycle
+        # An exclusive proposal is the only one in its group: see `ProposalQueue.take`.
+        is_exclusive = bool(cycle.proposals) and cycle.proposals[0].exclusive
+        cycle.proposals = decisions.accepted
+        cycle.reads.clear()
         for proposal, error in decisions.refused:
-            proposal.refused(error)
-        staging, drafts, expired = decisions.staging, decisions.drafts, decisions.expired
-        fired = staging.remaining(expired)
-        if staging.due:
-            fired = joined([fired, *staging.due])
-        if len(fired.offsets):
-            fired = fired.ordered()
-            drafts.append(records.fire(fired, staging.now_ms, staging.epoch))
-        adds_data = bool(staging.published) or staging.has_effects
-        merged, published = coalesce(drafts, staging.published)
-        nbytes = 0
-        for draft in merged:
-            nbytes += draft.nbytes
-        return _Group(decisions.accepted, merged, published, expired, fired, adds_data, nbytes)
+            self._answers.refuse([proposal], error)
+        group = decisions.group()
+        self._loader.changed()
+        must_sync = is_exclusive or group.has_effects
+        if not (group.drafts or must_sync):
+            self._answer(cycle.take())
+            self._rest(IDLE)
+            return
+        cycle.enter(STORING)
+        lsn = self._state.applied_lsn
+        staged = group.drafts and self._writer.stage(group.drafts, group.nbytes, lsn, self._stored)
+        if staged:
+            self._appended(group, staged)
+        else:
+            self._in_task(partial(self._write_directly, group, must_sync))
 
-    def _must_sync(self, writes: bool) -> bool:
-        if self._options.fsync != "periodic":
-            return writes
-        return self._sync_due_ms is not None and self._sync_due_ms <= self._env.clock.monotonic_ms()
+    async def _write_directly(self, group: WriteGroup, must_sync: bool) -> None:
+        appended = partial(self._appended, group)
+        try:
+            written = await self._writer.write(
+                group.drafts,
+                group.nbytes,
+                emergency=not (group.published or group.has_effects),
+                must_sync=must_sync,
+                # Followers get the records before this node's own fsync begins.
+                before_sync=None if self._replication is None else appended,
+            )
+        except (DiskFull, TooLarge) as error:
+            self._state.timers.put_back(group.expired)
+            is_full = isinstance(error, DiskFull)
+            self._rest(await self._save_space(error) if is_full else self._split(error))
+        else:
+            self._written = group, written
+            self._loop.senders.run_after(self._stored)
 
-    def _next_sync_ms(self) -> int:
-        return self._env.clock.monotonic_ms() + self._options.fsync_interval_ms
-
-    def _write(self, group: _Group, sync: Callable[[], None] | None) -> list[Record]:
-        """Reserve space, append a group to the log and call `sync`. Runs in a worker thread."""
-        if group.nbytes > self._log.reserved_bytes:
-            self._log.reserve(group.nbytes, emergency=not group.adds_data)
-        written = self._log.append(group.drafts)
-        if sync is not None:
-            sync()
-        return written
-
-    def _split(self, group: _Group, error: TooLarge) -> None:
-        """Halve a group that the log cannot take, and refuse a request that is too large alone."""
-        self._state.timers.put_back(group.expired)
-        proposals, half = group.proposals, len(group.proposals) // 2
-        if half:
-            self._again = proposals[:half]
-            self._queue.put_back(proposals[half:])
-            self._is_urgent = True
-        elif proposals:
+    def _split(self, error: Exception) -> Phase:
+        """Halve a group that the log cannot take, and refuse a proposal that is too large alone."""
+        cycle = self._cycle
+        if half := len(cycle.proposals) // 2:
+            self._queue.put_back(cycle.take(half))
+            return DECIDING
+        if cycle.proposals:
             message = f"the request is too large to store ({error}); ask for less at once"
-            proposals[0].refused(InvalidArgument(message))
+            self._answers.refuse(cycle.take(), InvalidArgument(message))
         elif self._refusal is None:
             raise error
+        return IDLE
 
-    async def _save_space(self, group: _Group, error: DiskFull) -> None:
+    async def _save_space(self, error: Exception) -> Phase:
         """Handle a full disk: refuse publishes, and write acks and firings into reserved space."""
-        self._disk.full()
+        cycle = self._cycle
+        self._writer.disk.full()
         self._loop.free_space()
         self._state.index.on_change()  # The indexer may have space to give back.
-        self._state.timers.put_back(group.expired)
-        kept = [p for p in group.proposals if not p.sheddable]
-        for proposal in group.proposals:
-            if proposal.sheddable:
-                proposal.refused(Overloaded(f"no disk space for more events: {error}"))
-        if len(kept) < len(group.proposals):
-            # Retry at once, before new publishes make the group too large again.
-            self._again = kept
-        elif self._stopping:
+        if shed := [one for one in cycle.proposals if one.sheddable]:
+            # The rest and the due timers try again before new publishes make the group too large.
+            self._refuse(shed, Overloaded(f"no disk space for more events: {error}"))
+            return DECIDING
+        if self._stopping:
             # Do not wait for space: the topic may be being deleted to free some.
-            for proposal in kept:
-                proposal.refused(
-                    Overloaded(f"the partition is stopping and the disk is full: {error}")
-                )
+            message = f"the partition is stopping and the disk is full: {error}"
+            self._answers.refuse(cycle.take(), Overloaded(message))
         else:
             # Even the reserve is used up. Acks and firing wait for space; nothing is dropped.
-            self._queue.put_back(kept)
-            self._is_urgent = True
-            if self._sync_due_ms is not None:  # A periodic sync must not wait for space too.
-                async with self._lock:
-                    await self._env.threads.run(self._log.sync)
-                self._sync_due_ms = None
+            self._queue.put_back(cycle.take())
             await trio.sleep(_FULL_DISK_PAUSE_S)
+        return IDLE
 
-    def _apply(self, group: _Group, written: Sequence[Record]) -> None:
+    def _appended(self, group: WriteGroup, written: Sequence[Record]) -> None:
+        self._written = group, written
+        if self._replication is not None:
+            self._replication.appended(by_all=Acks.ALL in map(_acks_of, self._cycle.proposals))
+
+    def _stored(self) -> None:
+        """Go on with the group under way, which is now durable on this node."""
+        cycle = self._cycle
+        if cycle.phase is CLOSED:  # The node is failing, and the journal's commit outlived `run`.
+            return
+        assert self._written is not None
+        group = self._written[0]
+        if group.nbytes:
+            self._counters.disk.group_bytes.add(group.nbytes)
+        if group.published:
+            self._writer.disk.stored()
+        if self._replication is not None:
+            self._replication.synced()
+            if Acks.LEADER in map(_acks_of, cycle.proposals):
+                every = cycle.take()
+                cycle.proposals += [one for one in every if one.acks != Acks.LEADER]
+                self._answers.commit([one for one in every if one.acks == Acks.LEADER])
+        cycle.enter(REPLICATING)
+        self._respond()
+
+    def _respond(self) -> None:
+        """Apply and answer the group under way once a quorum has it, or leadership is lost."""
+        replication = self._replication
+        if self._cycle.phase is REPLICATING:
+            is_committed = replication is None or replication.high_watermark >= self._log.end_lsn
+            if is_committed or self._refusal is not None:
+                self._conclude(is_committed=is_committed)
+        if self._deferred and replication is not None:
+            lsn = replication.fully_replicated_lsn
+            while self._deferred and self._deferred[0][0] <= lsn:
+                self._answers.commit([self._deferred.popleft()[1]])
+
+    def _conclude(self, *, is_committed: bool) -> None:
+        assert self._written is not None
+        (group, written), self._written = self._written, None
+        try:
+            if is_committed:
+                self._apply(group, written)
+        except CorruptRecord as error:
+            step_down(self._replication, error)
+            is_committed = False
+        if is_committed:
+            self._answer(self._cycle.take())
+        else:  # Their outcome is unknown, which the refusal says.
+            assert self._refusal is not None
+            self._answers.refuse(self._cycle.take(), copy_error(self._refusal))
+        self._rest(IDLE)
+
+    def _answer(self, proposals: Sequence[Proposal]) -> None:
+        """Answer committed proposals, except those that must wait for all in-sync replicas."""
+        if self._replication is not None and Acks.ALL in map(_acks_of, proposals):
+            # Duplicates wait too: the original may not be on all in-sync replicas yet.
+            self._deferred += [(self._log.end_lsn, p) for p in proposals if p.acks == Acks.ALL]
+            self.replicated()
+            proposals = [one for one in proposals if one.acks != Acks.ALL]
+        self._answers.commit(proposals)
+
+    def _apply(self, group: WriteGroup, written: Sequence[Record]) -> None:
         """Apply committed records to the state, and notify the listeners."""
         published = iter(group.published)
         for record in written:
@@ -782,10 +649,14 @@ class Committer:
         self._state.index.on_change()
         self._drop = None
         future.set(error)
-        self._end_group()
+        self._rest(IDLE)
 
-    def _slide_window(self, now_ms: int) -> bool:
-        """Update the dedup window unless it is less than a second old; return whether it was."""
+    def _slide_window(self) -> bool:
+        """Update the dedup window unless it is less than a second old; return whether it was.
+
+        All attempts to decide a group use the time of the first, so that slow reads catch up.
+        """
+        now_ms = self._cycle.began_ms
         if 0 <= now_ms - self._window_checked_ms < _WINDOW_CHECK_MS:
             return False
         window_ms = self._options.dedup_window_ms
@@ -794,8 +665,3 @@ class Committer:
         self._state.slide_window(max(now_ms, self._log.last_ts_ms), window_ms)
         self._window_checked_ms = now_ms
         return True
-
-
-def _copy_error(error: ChronosError) -> ChronosError:
-    """Copy an error, so that each receiver raises its own instance."""
-    return type(error)(error.message, details=error.details)

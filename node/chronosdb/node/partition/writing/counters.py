@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from dataclasses import dataclass, field
+from enum import StrEnum
 from typing import Final
 
 import numpy as np
@@ -37,6 +38,27 @@ _REASONS: Final = {int(reason): reason for reason in SettleReason}
 GROUP_BYTES: Final = tuple(4**n for n in range(4, 13))
 
 
+class Bypass(StrEnum):
+    """Why records went directly to their log, with an fsync of their own, and not to the journal."""
+
+    #: The node syncs periodically, and keeps no journal.
+    PERIODIC = "periodic"
+    #: The feature level is below 2, or the node is starting or stopping.
+    JOURNAL_OFF = "journal_off"
+    #: The journal was deleted to free disk space.
+    LOW_ON_SPACE = "low_on_space"
+    #: The journal is at its size limit, or has yet to allocate more space.
+    JOURNAL_FULL = "journal_full"
+    #: Writing the records twice would cost more than their own fsync.
+    LARGE = "large"
+    #: The log is being synced, repaired or rewritten.
+    LOG_BUSY = "log_busy"
+    #: The log must allocate space or begin a segment.
+    SEGMENT = "segment"
+    #: A follower is matching its log with the leader's.
+    CATCH_UP = "catch_up"
+
+
 @dataclass(slots=True)
 class DiskCounters:
     """Cumulative statistics of the log writes, fsyncs and checkpoints on a node."""
@@ -45,6 +67,7 @@ class DiskCounters:
     group_bytes: Histogram = field(default_factory=lambda: Histogram(GROUP_BYTES))
     sync_s: Histogram = field(default_factory=lambda: Histogram(DURATION_S))
     checkpoint_s: Histogram = field(default_factory=lambda: Histogram(DURATION_S))
+    direct_writes: Counter[Bypass] = field(default_factory=Counter)
 
 
 @dataclass(slots=True)

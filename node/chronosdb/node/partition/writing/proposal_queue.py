@@ -1,4 +1,4 @@
-"""The queue of write requests that wait for a partition's next group commit."""
+"""The queue of proposals that wait for a partition's next write group."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ _GROUP_PROPOSALS: Final = 4096
 
 
 class ProposalQueue:
-    """A partition's FIFO queue of write requests, with a byte limit on publishes."""
+    """A partition's FIFO queue of proposals, with a byte limit on publishes."""
 
     def __init__(self, queue_bytes: int, group_bytes: int, *, one_by_one: bool) -> None:
-        """Queue up to `queue_bytes` of publishes, and form group commits of about `group_bytes`."""
+        """Queue up to `queue_bytes` of publishes, and form write groups of about `group_bytes`."""
         self._queue_bytes = queue_bytes
         self._group_bytes = group_bytes
         self._group_proposals = 1 if one_by_one else _GROUP_PROPOSALS
@@ -32,16 +32,17 @@ class ProposalQueue:
     def __bool__(self) -> bool:
         return bool(self._queue)
 
-    def add(self, proposal: Proposal) -> None:
-        """Queue a write request. If the queue is full, a publish raises Overloaded.
+    def add(self, proposal: Proposal) -> bool:
+        """Queue a proposal, and return whether it is the only one.
 
-        Consumer acknowledgements are always accepted.
+        If the queue is full, a publish raises Overloaded. Acks are always accepted.
         """
         if proposal.sheddable:
             if self._nbytes > self._queue_bytes:
                 raise Overloaded(f"the write queue is full ({self._nbytes} bytes); slow down")
             self._nbytes += proposal.nbytes
         self._queue.append(proposal)
+        return len(self._queue) == 1
 
     def linger(self, proposal: Proposal, until_ms: int) -> None:
         """Hold a request back, so that more acks can join it."""
@@ -50,13 +51,15 @@ class ProposalQueue:
 
     def end_linger(self) -> bool:
         """Queue the requests that were held back, and return whether there were any."""
+        if not self._lingering:
+            return False
         lingering, self._lingering, self.linger_ends_ms = self._lingering, [], inf
         for proposal in lingering:
             self.add(proposal)
-        return bool(lingering)
+        return True
 
     def take(self) -> list[Proposal]:
-        """Dequeue the requests for the next group commit. One marked `exclusive` is taken alone."""
+        """Dequeue the requests for the next write group. One marked `exclusive` is taken alone."""
         if len(self._queue) <= 1:
             return self.take_all()
         group: list[Proposal] = []
@@ -72,12 +75,12 @@ class ProposalQueue:
         return group
 
     def put_back(self, proposals: Sequence[Proposal]) -> None:
-        """Put dequeued write requests back at the front of the queue, in the same order."""
+        """Put dequeued proposals back at the front of the queue, in the same order."""
         self._queue.extendleft(reversed(proposals))
         self._nbytes += sum(proposal.nbytes for proposal in proposals if proposal.sheddable)
 
     def take_all(self) -> list[Proposal]:
-        """Remove and return all queued write requests."""
+        """Remove and return all queued proposals."""
         taken = list(self._queue)
         self._queue.clear()
         self._nbytes = 0

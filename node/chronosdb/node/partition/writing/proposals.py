@@ -1,4 +1,4 @@
-"""Proposals (write requests to the committer) for publishes, consumer groups and epochs."""
+"""Proposals (proposals to the committer) for publishes, consumer groups and epochs."""
 
 from __future__ import annotations
 
@@ -240,7 +240,7 @@ class SettleProposal:
         return not self._decided and self._joined < _JOINED_RUNS
 
     def add(self, runs: Iterable[Run], outcome: Outcome) -> None:
-        """Add more acknowledged ranges of events to this queued write request.
+        """Add more acknowledged ranges of events to this queued proposal.
 
         The `outcome` callback is called when the write succeeds or fails.
         """
@@ -267,7 +267,7 @@ class SettleProposal:
 
 @dataclass(frozen=True, slots=True)
 class WriteProposal:
-    """A write request whose log record is built by a callback, which may return None to skip it."""
+    """A proposal whose log record is built by a callback, which may return None to skip it."""
 
     draft: Callable[[Staging], Draft | None]
     outcome: Outcome
@@ -289,7 +289,7 @@ class WriteProposal:
 def retry(
     group: str, state: GroupState, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome
 ) -> WriteProposal:
-    """Build a write request that saves failed deliveries, so attempt counts survive restarts."""
+    """Build a proposal that saves failed deliveries, so attempt counts survive restarts."""
 
     def draft(staging: Staging) -> Draft | None:
         if not staging.is_current(group, state):
@@ -300,7 +300,7 @@ def retry(
 
 
 def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
-    """Build a write request that explains a failed delivery. It is dropped under overload."""
+    """Build a proposal that explains a failed delivery. It is dropped under overload."""
 
     def draft(staging: Staging) -> Draft | None:
         if not staging.is_current(note.group, state):
@@ -314,7 +314,7 @@ def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
 def withdraw(
     everywhere: RunSet, by_group: Sequence[tuple[str, GroupState, RunSet]], outcome: Outcome
 ) -> WriteProposal:
-    """Build a write request that withdraws positions from all groups, and from each one given."""
+    """Build a proposal that withdraws positions from all groups, and from each one given."""
 
     def draft(staging: Staging) -> Draft | None:
         when = staging.now_ms, staging.epoch
@@ -331,7 +331,7 @@ def withdraw(
 
 
 def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
-    """Build a write request that creates a consumer group, unless it already exists.
+    """Build a proposal that creates a consumer group, unless it already exists.
 
     `start` is the group's first event, as an index in delivery order.
     """
@@ -343,7 +343,7 @@ def create_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
 
 
 def reset_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
-    """Build a write request that moves a consumer group's cursor to `start`.
+    """Build a proposal that moves a consumer group's cursor to `start`.
 
     This is the only way to move a cursor backwards (guarantee I7).
     """
@@ -355,7 +355,7 @@ def reset_group(group: str, start: int, outcome: Outcome) -> WriteProposal:
 
 
 def end_group(group: str, outcome: Outcome) -> WriteProposal:
-    """Build a write request that deletes a consumer group, if it exists."""
+    """Build a proposal that deletes a consumer group, if it exists."""
 
     def draft(staging: Staging) -> Draft | None:
         return _group_draft(staging, group, records.ENDED) if staging.has_group(group) else None
@@ -364,7 +364,7 @@ def end_group(group: str, outcome: Outcome) -> WriteProposal:
 
 
 def begin_epoch(node_id: str, epoch: int, outcome: Outcome) -> WriteProposal:
-    """Build a write request for the record that starts a leader epoch."""
+    """Build a proposal for the record that starts a leader epoch."""
 
     def draft(staging: Staging) -> Draft:
         staging.epoch = epoch

@@ -1,4 +1,4 @@
-"""The interface of write requests, and the changes they stage during one group commit.
+"""The interface of proposals, and the changes they stage during one write group.
 
 The writer calls each request's `decide` method to build a log record. That method sees the changes
 staged by earlier requests. The request is then told its outcome exactly once: `committed` is called
@@ -8,7 +8,7 @@ on success, and `refused` on failure.
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple, Protocol
 
@@ -27,18 +27,11 @@ from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.limits import Limits
+from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.sched import RunSet
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.errors import ChronosError
-
-
-class ReadNeeded(Exception):
-    """A write request needs events from disk. The committer awaits `read`, then retries it."""
-
-    def __init__(self, read: Callable[[], Awaitable[None]]) -> None:
-        super().__init__()
-        self.read = read
 
 
 class Existing(NamedTuple):
@@ -56,7 +49,7 @@ class Existing(NamedTuple):
 
 
 class Staging(Struct):
-    """The partition state plus the changes of the group commit that is being built."""
+    """The partition state plus the changes of the write group that is being built."""
 
     now_ms: int
     state: PartitionState
@@ -66,8 +59,8 @@ class Staging(Struct):
     #: The offset of the next event.
     next_offset: int
     limits: Limits
-    #: Brings the dedup window up to the given time, and returns whether that was necessary.
-    slide_window: Callable[[int], bool] = lambda _now_ms: False
+    #: Brings the dedup window up to date, and returns whether that was necessary.
+    slide_window: Callable[[], bool] = bool
     #: Published in this group, in offset order, each with its offsets by id.
     published: list[tuple[Stored, Mapping[bytes, int]]] = []
     #: The ids of the first `_merged` batches. Built lazily: most groups have only one batch.
@@ -110,9 +103,9 @@ class Staging(Struct):
         return records.receipt(token, result, self.now_ms, self.epoch)
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
-        """Look up ids in the dedup index and in this group commit. Return None if all are new."""
+        """Look up ids in the dedup index and in this write group. Return None if all are new."""
         known = self.state.dedup.find(ids)
-        if known is not None and self.slide_window(self.now_ms):
+        if known is not None and self.slide_window():
             known = self.state.dedup.find(ids)
         if not self.published:
             return known
@@ -230,12 +223,12 @@ class Proposal(Protocol):
 
     @property
     def nbytes(self) -> int:
-        """The approximate number of bytes that this write request adds to the log."""
+        """The approximate number of bytes that this proposal adds to the log."""
         ...
 
     @property
     def sheddable(self) -> bool:
-        """Whether this write request may be refused when the disk or the queue is full."""
+        """Whether this proposal may be refused when the disk or the queue is full."""
         ...
 
     @property
@@ -253,14 +246,14 @@ class Proposal(Protocol):
 
         Raises:
             ChronosError: the request is refused.
-            ReadNeeded: events must be read from disk first. No change was staged.
+            ReadNeeded: data must be read from disk first. The whole group is then decided again.
         """
         ...
 
     def committed(self) -> None:
-        """Tell the submitter that this write request succeeded and its record is durable."""
+        """Tell the submitter that this proposal succeeded and its record is durable."""
         ...
 
     def refused(self, error: ChronosError) -> None:
-        """Tell the submitter that this write request failed with `error`."""
+        """Tell the submitter that this proposal failed with `error`."""
         ...
