@@ -81,6 +81,7 @@ class Rabbit:
         self.settings: dict[str, object] = {
             "broker_transport_options": {"confirm_publish": True},
             "task_default_queue_type": "quorum" if count > 1 else "classic",
+            "task_create_missing_queue_type": "quorum" if count > 1 else "classic",
         }
 
     @contextmanager
