@@ -157,6 +157,13 @@ groups:
           severity: warning
         annotations:
           summary: "A webhook's endpoint is unavailable. Run `chronos cluster status` for details."
+      - alert: ChronosDBWebhookFailing
+        expr: max without (instance, worker) (chronosdb_problem{kind="webhook_failing"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "All recent calls of a webhook have failed. Run `chronos cluster status` for details."
       - alert: ChronosDBCalendarMismatch
         expr: max without (instance, worker) (chronosdb_problem{kind="calendar_mismatch"}) > 0
         for: 1h

@@ -104,7 +104,7 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.ResumeGroup(1, "orders", "billing"),
     m.CreateWebhook(1, "orders", "hook", m.WebhookSettings(WEBHOOK.url), None, "latest", bytes(16)),
     m.UpdateWebhook(1, "orders", "hook", m.WebhookSettings(None, 1000, 4, 2.5, 3, 10, 20)),
-    m.RotateWebhook(1, "orders", "hook", 1000, bytes(16)),
+    m.RotateWebhook(1, "orders", "hook", 1000, bytes(16), m.WebhookCredentials({"a": "b"}, "c")),
     m.GetWebhook(1, "orders", "hook"),
     m.ListWebhooks(1, "orders"),
     m.DeleteWebhook(1, "orders", "hook", True),

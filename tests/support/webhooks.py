@@ -89,12 +89,10 @@ class Receiver:
     async def serve(self, stream):
         self.connections += 1
         self.streams.add(stream)
-        http = h11.Connection(h11.SERVER)
         try:
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError, h11.ProtocolError):
-                while (request := await _read(http, stream)) is not None:
+                while (request := await read_request(stream)) is not None:
                     await stream.send_all(await self._answer(*request))
-                    http = h11.Connection(h11.SERVER)
         finally:
             self.streams.discard(stream)
             await trio.aclose_forcefully(stream)
@@ -118,8 +116,9 @@ class Receiver:
         return f"HTTP/1.1 {call.status} X\r\ncontent-length: 0\r\n{lines}\r\n".encode()
 
 
-async def _read(http, stream):
-    head, body = None, b""
+async def read_request(stream):
+    """Return the head and body of the next request, or None at the end of the stream."""
+    http, head, body = h11.Connection(h11.SERVER), None, b""
     while True:
         match event := http.next_event():
             case h11.NEED_DATA:

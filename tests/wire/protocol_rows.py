@@ -77,6 +77,7 @@ _WORDS: dict[type, Callable[[Any], str]] = {
     i.LiteralType: lambda kind: " / ".join(f'"{value}"' for value in kind.values),
     i.UnionType: lambda kind: " or ".join(map(_type, kind.types)),
     i.ListType: lambda kind: f"array of {_type(kind.item_type)}",
+    i.VarTupleType: lambda kind: f"array of {_type(kind.item_type)}",
     i.TupleType: lambda kind: f"array [{', '.join(map(_type, kind.item_types))}]",
     i.DictType: lambda kind: f"map of str to {_type(kind.value_type)}",
 }

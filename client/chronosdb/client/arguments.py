@@ -30,10 +30,11 @@ from chronosdb.wire.limits import (
     MAX_WEBHOOK_TIMEOUT_MS,
     NAME_PATTERN,
 )
-from chronosdb.wire.messages import WebhookSettings
+from chronosdb.wire.messages import WebhookCredentials, WebhookSettings
 from chronosdb.wire.retention import cleanup_number
 from chronosdb.wire.times import is_now
 from chronosdb.wire.units import parse_duration_ms, parse_size_bytes
+from chronosdb.wire.webhook_credentials import check_headers, secret_bytes
 
 MODES: Final = ("ordered", "shared", "keyed", "fair")
 STARTS: Final = ("earliest", "latest")
@@ -346,3 +347,14 @@ def webhook_settings(
         None if backoff is None else span_ms("backoff", backoff, MAX_DELAY_MS),
         None if backoff_max is None else span_ms("backoff_max", backoff_max, MAX_DELAY_MS),
     )
+
+
+def webhook_credentials(
+    headers: Mapping[str, str] | None = None, secret: str | None = None
+) -> WebhookCredentials | None:
+    """Validate a webhook's own headers and secret. Return None if neither is given."""
+    if headers is None and secret is None:
+        return None
+    if secret is not None:
+        secret_bytes(secret)
+    return WebhookCredentials(None if headers is None else check_headers(headers), secret)

@@ -62,6 +62,8 @@ MAX_CRON_CHARS: Final = 256
 MAX_PREVIEW: Final = 1000
 
 MAX_URL_CHARS: Final = 2048
+#: The names and values of a webhook's own headers, together.
+MAX_WEBHOOK_HEADER_BYTES: Final = 4096
 MAX_WEBHOOK_CONCURRENCY: Final = 1000
 MAX_WEBHOOK_TIMEOUT_MS: Final = 60 * 60 * 1000
 

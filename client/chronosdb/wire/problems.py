@@ -36,6 +36,7 @@ class ProblemKind(Enum):
     CERTIFICATE_NOT_RELOADED = "warning", "5m", "A node's TLS files have changed but are unusable."
     WEBHOOK_STOPPED = "warning", "0m", "A webhook is blocked, or was paused by a 410 response."
     WEBHOOK_DOWN = "warning", "5m", "A webhook's endpoint is unavailable."
+    WEBHOOK_FAILING = "warning", "5m", "All recent calls of a webhook have failed."
     CALENDAR_MISMATCH = "warning", "1h", "Nodes use different releases of tzdata or cronsim."
 
     def __init__(self, severity: str, alert_after: str, summary: str) -> None:

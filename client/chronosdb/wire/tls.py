@@ -129,6 +129,11 @@ class TlsSession:
         #: Whether the other side has announced the end of its data.
         self.ended = False
 
+    @property
+    def has_input(self) -> bool:
+        """Whether bytes that were received, or the end of the data, wait for `read`."""
+        return bool(self.ended or self._incoming.pending or self._tls.pending())
+
     def receive_data(self, data: bytes | bytearray) -> None:
         """Buffer bytes from the network for `handshake` or `read`."""
         self._incoming.write(data)

@@ -64,6 +64,9 @@ class Pipe:
         self.notify()
         return taken
 
+    def has_input(self) -> bool:
+        return bool(self._data) or self.ended
+
     def end(self) -> None:
         self.ended = True
         self.notify()
@@ -97,6 +100,9 @@ class MemoryStream(Stream):
         if self.overheard is not None:
             self.overheard(bytes(data))
         await self._outgoing.send_all(data)
+
+    def has_input(self) -> bool:
+        return self._incoming.has_input()
 
     async def wait_send_all_might_not_block(self) -> None:
         await trio.lowlevel.checkpoint()

@@ -44,7 +44,8 @@ ACCOUNTS_MAX = 10_000
 ACCOUNT_BYTES_TOTAL_MAX = 16 * 1024 * 1024
 #: Even an idle webhook has a sender, which waits on each leader of its topic.
 WEBHOOKS_MAX = 250
-WEBHOOK_BYTES_MAX = 4 * 1024
+#: Only a record with its own headers, which needs feature level 3, can exceed 4 KiB.
+WEBHOOK_BYTES_MAX = 16 * 1024
 CLIENT_ID_CHARS_MAX = 128
 
 #: The largest integer that survives a trip through JSON; bounds times, sequences and settings.

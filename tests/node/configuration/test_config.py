@@ -47,6 +47,8 @@ OTHER = {
     "webhook_allow": "https://a.example,http://*.b.example:*",
     "webhook_allow_net": "10.2.0.0/16,fd00::/8",
     "webhook_ca": "receivers.pem",
+    "webhook_proxy": "http://proxy.internal:3128",
+    "webhook_proxy_auth_file": "/etc/proxy.login",
     "webhook_key_file": "webhook.key",
     "node_id": "n1",
     "log_level": "debug",

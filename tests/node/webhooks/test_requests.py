@@ -2,6 +2,7 @@
 
 import json
 import ssl
+from contextlib import suppress
 from urllib.parse import unquote
 
 import pytest
@@ -9,10 +10,18 @@ import trio
 
 from chronosdb.client import Conflict
 from chronosdb.node.configuration.origins import ORIGINS
+from chronosdb.node.frontends.webhooks import link
+from chronosdb.node.tls.streams import TlsStream
+from chronosdb.wire.errors import TlsError
+from chronosdb.wire.tls import TlsSession
 from tests.support.pki import Pki
-from tests.support.webhooks import ADDRESS, URL, after, hooked, publish
+from tests.support.webhooks import ADDRESS, URL, after, hooked, letters, problems, publish
 
 pytestmark = pytest.mark.usefixtures("steady")
+
+OK = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"
+CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
+UNFINISHED = "the body of HTTP 200 did not end (%s); its event was acked"
 
 
 async def test_an_event_is_posted_when_it_is_due_and_signed(clock):
@@ -149,9 +158,9 @@ async def test_a_connection_that_was_closed_while_idle_is_no_failure(clock, fare
 @pytest.mark.parametrize(
     ("response", "error"),
     [
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 9999999\r\n\r\n" + bytes(200_000), ""),
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\nunfinished"[:-1], ""),
-        (b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\nprivate\r\n", ""),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 200000\r\n\r\n" + bytes(200_000), ""),
+        (b"HTTP/1.1 200 OK\r\ncontent-length: 10\r\n\r\nprivate", UNFINISHED % "timeout"),
+        (CHUNKED + b"private\r\n", UNFINISHED % "malformed response"),
         (b"HTTP/1.1 500 private\r\ncontent-length: 7\r\n\r\nprivate", "HTTP 500"),
         (b"HTTP/1.1 100 Continue\r\n\r\n" * 9999, "response headers over 65536 bytes"),
         (b"HTTP/1.1 200 OK\r\nprivate: " + b"a" * 200_000, "response headers over 65536 bytes"),
@@ -169,7 +178,7 @@ async def test_a_response_is_bounded_and_never_shown(clock, caplog, response, er
         await publish(db, 1)
         await trio.sleep(2.1)
         status = (await db.webhooks.get("t", "g")).status
-        assert (status.delivered, status.last_error) == (not error, error)
+        assert (status.delivered, status.last_error) == (not error or "was acked" in error, error)
         assert "private" not in caplog.text
 
 
@@ -196,3 +205,109 @@ async def test_the_certificate_is_verified_against_the_name(clock, tmp_path, nam
         assert error in (await db.webhooks.get("t", "g")).status.last_error
         assert len(net.receiver.calls) == (0 if error else 2)
         assert error or net.receiver.connections == 1
+
+
+@pytest.mark.parametrize(
+    ("fault", "error"),
+    [
+        ("plain", "the port may serve http"),
+        ("silent", "the TLS handshake with https://app.example failed: timeout"),
+        ("closes", "the connection closed during the TLS handshake"),
+        ("wants a certificate", "certificate required"),
+    ],
+)
+async def test_a_tls_failure_names_its_cause_and_uses_no_attempt(clock, tmp_path, fault, error):
+    pki, context = Pki(tmp_path, "app.example"), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    context.load_cert_chain(pki.cert, pki.key)
+    context.load_verify_locations(pki.ca)
+    context.verify_mode = ssl.CERT_REQUIRED
+
+    async def serve(stream):
+        hello = await stream.receive_some()
+        if fault == "plain":
+            await stream.send_all(b"HTTP/1.1 400 Bad Request\r\n\r\n")
+        elif fault == "closes":
+            await stream.aclose()
+        elif fault == "wants a certificate":
+            session = TlsSession(context, "client")
+            session.receive_data(hello)
+            with suppress(TlsError):
+                await TlsStream(stream, session).handshake()
+            await stream.send_all(session.data_to_send())
+
+    origins = ORIGINS.read("https://app.example")
+    async with hooked(clock, webhook_allow=origins, webhook_ca=pki.ca) as (_, db, net):
+        net.servers[ADDRESS] = serve
+        await db.webhooks.create("t", "g", "https://app.example/", max_attempts=1)
+        await publish(db, 1)
+        await trio.sleep(40)
+        assert error in (await problems(db))["webhook_down"]
+        assert await letters(db) == {}
+
+
+@pytest.mark.parametrize(
+    ("response", "later"),
+    [
+        (OK + OK, b""),
+        (OK, OK),
+        (b"HTTP/1.1 204 No Content\r\ncontent-length: 2\r\n\r\n", b"{}"),
+    ],
+    ids=["doubled", "doubled later", "204 with a body"],
+)
+async def test_bytes_after_a_response_answer_no_other_request(clock, caplog, response, later):
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = lambda _: response
+        await db.webhooks.create("t", "g", URL)
+        for name in "abc":
+            await publish(db, 1, name)
+            await trio.sleep(0.1)
+            for stream in list(net.receiver.streams):
+                await stream.send_all(later)
+        assert [call.id for call in net.receiver.calls] == ["a0", "b0", "c0"]
+        status = (await db.webhooks.get("t", "g")).status
+        assert (status.delivered, status.failed, net.receiver.connections) == (3, 0, 3)
+        assert caplog.text.count("bytes outside its responses") == 1
+
+
+async def test_a_streamed_2xx_is_read_to_its_end_before_the_ack(clock):
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = lambda _: CHUNKED
+        await db.webhooks.create("t", "g", URL)
+        await publish(db, 1)
+        for _ in range(25):
+            await trio.sleep(1)
+            [stream] = net.receiver.streams
+            await stream.send_all(b"2710\r\n" + bytes(10_000) + b"\r\n")
+        assert (await db.group("t", "g")).lag == 1
+        await stream.send_all(b"0\r\n\r\n")
+        await trio.sleep(0.1)
+        status = (await db.webhooks.get("t", "g")).status
+        assert ((await db.group("t", "g")).lag, status.last_error) == (0, "")
+
+
+async def test_an_endless_body_has_a_limit(clock, monkeypatch):
+    monkeypatch.setattr(link, "_ACCEPTED_BYTES_MAX", 100_000)
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = lambda _: b"HTTP/1.1 200 OK\r\n\r\n" + bytes(300_000)
+        await db.webhooks.create("t", "g", URL)
+        await publish(db, 1)
+        await trio.sleep(1)
+        status = (await db.webhooks.get("t", "g")).status
+        assert status.last_error == UNFINISHED % "over 100000 bytes"
+
+
+async def test_the_largest_event_headers_are_left_out_of_a_request_that_would_be_too_long(clock):
+    small = {"order": 7, "tracestate": "a=" + "b" * 600, "medium": "m" * 2000}
+    async with hooked(clock) as (_, db, net):
+        await db.webhooks.create("t", "g", URL)
+        await db.publish(
+            "t", b"", key=b"\xff" * 1024, meta=small | {"a": "é" * 2000, "b": "x" * 9000}
+        )
+        await net.receiver.until(1)
+        headers = net.receiver.calls[0].headers
+        assert (json.loads(headers["chronos-meta"]), headers["chronos-meta-omitted"]) == (
+            small,
+            "2",
+        )
+        assert "tracestate" not in headers
+        assert sum(len(name) + len(value) + 4 for name, value in headers.items()) < 7500

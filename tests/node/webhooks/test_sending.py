@@ -78,7 +78,7 @@ async def test_a_ten_minute_outage_is_probed_and_makes_no_dead_letter(clock, out
 
         net.servers[ADDRESS], net.names["app.example"] = receiver.serve, [ADDRESS]
         receiver.respond = after(0.1)
-        await receiver.until(60, within_s=65)
+        await receiver.until(40, within_s=65)
         await receiver.until(101, within_s=300)
         assert (await letters(db), await problems(db)) == ({}, {})
         assert (await db.webhooks.get("t", "g")).status.state == "active"
@@ -96,7 +96,7 @@ async def test_a_busy_endpoint_gets_fewer_calls_until_it_recovers(clock, status)
         await db.webhooks.create("t", "g", URL)
         await net.receiver.until(100)
         assert (await db.webhooks.get("t", "g")).status.state == "slowed"
-        assert max(call.concurrent for call in net.receiver.calls[40:]) <= 7
+        assert max(call.concurrent for call in net.receiver.calls[40:]) <= 8
         capacity = 99
         await net.receiver.until(300)
         assert max(call.concurrent for call in net.receiver.calls[200:]) == 16

@@ -3,10 +3,17 @@
 from __future__ import annotations
 
 import builtins
+from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final, Literal, TypedDict, Unpack
 
-from chronosdb.client.arguments import check_name, check_start, span_ms, webhook_settings
+from chronosdb.client.arguments import (
+    check_name,
+    check_start,
+    span_ms,
+    webhook_credentials,
+    webhook_settings,
+)
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import messages as m
@@ -16,6 +23,7 @@ from chronosdb.wire.limits import MAX_DELAY_MS
 from chronosdb.wire.messages import Webhook
 
 _TOKEN_BYTES: Final = 16
+_CREDENTIALS: Final = "a webhook's own headers or secret"
 
 
 class WebhookOptions(TypedDict, total=False):
@@ -42,6 +50,23 @@ class IssuedSecret:
     secret: str = field(repr=False)
 
 
+class _CreateAtLevel3(m.CreateWebhook, frozen=True, array_like=True, tag=423):
+    """The same request, with credentials that an older node would ignore."""
+
+    level = 3
+    feature = _CREDENTIALS
+
+
+class _UpdateAtLevel3(m.UpdateWebhook, frozen=True, array_like=True, tag=424):
+    level = 3
+    feature = _CREDENTIALS
+
+
+class _RotateAtLevel3(m.RotateWebhook, frozen=True, array_like=True, tag=425):
+    level = 3
+    feature = _CREDENTIALS
+
+
 class Webhooks:
     """Webhooks, available as `Client.webhooks`. See docs/webhooks.md.
 
@@ -60,6 +85,8 @@ class Webhooks:
         *,
         mode: Literal["shared", "keyed", "fair"] | None = None,
         start: Time = "earliest",
+        headers: Mapping[str, str] | None = None,
+        secret: str | None = None,
         **settings: Unpack[WebhookOptions],
     ) -> IssuedSecret:
         """Post a group's events to `url` when they are due, and return the signing secret.
@@ -72,6 +99,8 @@ class Webhooks:
                 keys take turns. By default, an existing group keeps its mode and a new one is
                 "shared".
             start: Where a new group starts: "earliest", "latest" or a time.
+            headers: Sent with each call, such as `Authorization`. Their values cannot be read again.
+            secret: The signing secret that the endpoint has, as "whsec_...". By default, a new one.
             **settings: `concurrency`, `rate`, `timeout`, `max_attempts`, `backoff`, `backoff_max`.
 
         Raises:
@@ -86,7 +115,9 @@ class Webhooks:
             check_start(start, "start", self._seams.now_ms()),
             webhook_settings(url, **settings),
         )
-        request = m.CreateWebhook(0, *_names(topic, group), given, mode, place, self._token())
+        credentials = webhook_credentials(headers, secret)
+        kind = m.CreateWebhook if credentials is None else _CreateAtLevel3
+        request = kind(0, *_names(topic, group), given, mode, place, self._token(), credentials)
         reply = await self._cluster.call(request)
         return IssuedSecret(reply.webhook, reply.secret)
 
@@ -100,16 +131,31 @@ class Webhooks:
         return (await self._cluster.call(request)).webhooks
 
     async def update(
-        self, topic: str, group: str, *, url: str | None = None, **settings: Unpack[WebhookOptions]
+        self,
+        topic: str,
+        group: str,
+        *,
+        url: str | None = None,
+        headers: Mapping[str, str] | None = None,
+        **settings: Unpack[WebhookOptions],
     ) -> Webhook:
-        """Change a webhook's URL or settings, and keep its secret and its events; see `create`."""
-        request = m.UpdateWebhook(0, *_names(topic, group), webhook_settings(url, **settings))
+        """Change a webhook's URL or settings, and keep its secret and its events; see `create`.
+
+        `headers` replaces all its own headers, and must be given again with a URL of another origin.
+        """
+        given, credentials = webhook_settings(url, **settings), webhook_credentials(headers)
+        kind = m.UpdateWebhook if credentials is None else _UpdateAtLevel3
+        request = kind(0, *_names(topic, group), given, credentials)
         return (await self._cluster.call(request)).webhook
 
-    async def rotate(self, topic: str, group: str, *, overlap: Duration = "1d") -> IssuedSecret:
-        """Issue a new secret. During `overlap`, requests are signed with the earlier one too."""
+    async def rotate(
+        self, topic: str, group: str, *, overlap: Duration = "1d", secret: str | None = None
+    ) -> IssuedSecret:
+        """Issue a new secret, or take `secret`. During `overlap`, the earlier one signs too."""
         overlap_ms = span_ms("overlap", overlap, MAX_DELAY_MS)
-        request = m.RotateWebhook(0, *_names(topic, group), overlap_ms, self._token())
+        credentials = webhook_credentials(secret=secret)
+        kind = m.RotateWebhook if credentials is None else _RotateAtLevel3
+        request = kind(0, *_names(topic, group), overlap_ms, self._token(), credentials)
         reply = await self._cluster.call(request)
         return IssuedSecret(reply.webhook, reply.secret)
 

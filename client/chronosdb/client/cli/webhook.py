@@ -13,6 +13,7 @@ from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.time_options import cli_start, tz_option
 from chronosdb.client.cli.values import Seconds, format_time, parsed_by, struct_json
+from chronosdb.client.cli.webhook_files import read_headers, read_secret
 from chronosdb.wire.units import format_duration
 
 F = TypeVar("F", bound=Callable[..., Any])
@@ -42,6 +43,24 @@ def _settings(command: F) -> F:
     return command
 
 
+_header_option = click.option(
+    "--header",
+    "headers",
+    multiple=True,
+    callback=lambda _context, _option, given: read_headers(given),
+    metavar="'NAME: VALUE'|@FILE",
+    help="A header for each call, or a file with one per line. Use a file for secrets, because"
+    " other users can read a process's arguments.",
+)
+_secret_option = click.option(
+    "--secret-file",
+    "secret",
+    callback=lambda _context, _option, path: read_secret(path),
+    metavar="PATH",
+    help="A file with the secret that the endpoint already has, as whsec_...",
+)
+
+
 @click.group(cls=Group)
 def webhook() -> None:
     """Post a group's events to a URL when they are due.
@@ -68,6 +87,8 @@ def webhook() -> None:
     metavar="earliest|latest|TIME",
     help="Where a new group starts. An existing group does not move.",
 )
+@_header_option
+@_secret_option
 @tz_option
 @pass_app
 def create(app: App, /, topic: str, group: str, url: str, **settings: Any) -> None:
@@ -80,7 +101,7 @@ def create(app: App, /, topic: str, group: str, url: str, **settings: Any) -> No
         app.output.note(f'topic "{topic}" did not exist, and was created with default settings')
         return await db.webhooks.create(topic, group, url, **settings)
 
-    _show_secret(app, app.run(run))
+    _show_secret(app, app.run(run), is_new=settings["secret"] is None)
 
 
 @webhook.command("list")
@@ -112,9 +133,15 @@ def show(app: App, topic: str, group: str) -> None:
 @_names
 @click.option("--url", metavar="URL", help="The endpoint to post each event to.")
 @_settings
+@_header_option
+@click.option("--no-headers", is_flag=True, help="Remove its headers. --header replaces them all.")
 @pass_app
-def update(app: App, /, topic: str, group: str, **settings: Any) -> None:
+def update(app: App, /, topic: str, group: str, no_headers: bool, **settings: Any) -> None:
     """Change a webhook's URL or settings. The others stay, as do its secret and its events."""
+    if no_headers:
+        if settings["headers"] is not None:
+            raise click.UsageError("Give either --header or --no-headers.")
+        settings["headers"] = {}
     if all(value is None for value in settings.values()):
         raise click.UsageError("Give at least one setting to change.")
     _show(app, app.run(lambda db: db.webhooks.update(topic, group, **settings)))
@@ -129,10 +156,12 @@ def update(app: App, /, topic: str, group: str, **settings: Any) -> None:
     metavar="DURATION",
     help="How long requests are signed with the earlier secret too.",
 )
+@_secret_option
 @pass_app
-def rotate(app: App, topic: str, group: str, overlap: str) -> None:
+def rotate(app: App, topic: str, group: str, overlap: str, secret: str | None) -> None:
     """Replace a webhook's secret, and print the new one, once."""
-    _show_secret(app, app.run(lambda db: db.webhooks.rotate(topic, group, overlap=overlap)))
+    issued = app.run(lambda db: db.webhooks.rotate(topic, group, overlap=overlap, secret=secret))
+    _show_secret(app, issued, is_new=secret is None)
 
 
 @webhook.command()
@@ -178,8 +207,11 @@ def _control(
     _show(app, app.run(run))
 
 
-def _show_secret(app: App, issued: IssuedSecret) -> None:
+def _show_secret(app: App, issued: IssuedSecret, *, is_new: bool) -> None:
     one = issued.webhook
+    if not is_new:  # The user has it, and a script's log should not.
+        _show(app, one)
+        return
     if app.json:
         app.output.json({**_as_json(one), "secret": issued.secret})
         return
@@ -211,6 +243,7 @@ def _show(app: App, one: Webhook) -> None:
         ("timeout", format_duration(one.timeout_ms)),
         ("attempts", f"{one.max_attempts}, {backoff} apart"),
         ("secret", secret),
+        ("headers", ", ".join(one.header_names)),
         ("owner", one.owner),
         ("calls", status.node and f"{calls}, on node {status.node}"),
         ("last success", status.last_success_ms and format_time(status.last_success_ms)),

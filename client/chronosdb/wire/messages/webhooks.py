@@ -33,11 +33,25 @@ class WebhookSettings(Struct, frozen=True, array_like=True):
     backoff_max_ms: _Span | None = None
 
 
+class WebhookCredentials(Struct, frozen=True, array_like=True):
+    """What an endpoint needs to accept a call. None keeps the headers, or has a secret generated.
+
+    Nodes below feature level 3 ignore it.
+    """
+
+    #: They replace all earlier ones.
+    headers: dict[str, str] | None = None
+    secret: Annotated[str, Meta(max_length=128)] | None = None
+
+    def __repr__(self) -> str:
+        return "WebhookCredentials(...)"
+
+
 class WebhookStatus(Struct, frozen=True, array_like=True):
     """What a webhook is doing. The counts start when its sender does, on `node`.
 
-    `state` is "active", "slowed", "down", "paused", "blocked", or "unknown" if the node did not
-    respond. `detail` gives the reason.
+    `state` is "active", "slowed", "failing", "down", "paused", "blocked", or "unknown" if the node
+    did not respond. `detail` gives the reason.
     """
 
     state: str
@@ -71,6 +85,8 @@ class Webhook(Struct, frozen=True, array_like=True):
     #: Until this time, requests are also signed with an earlier secret.
     overlap_until_ms: Millis | None
     status: WebhookStatus
+    #: The names of its own headers. Their values cannot be read.
+    header_names: tuple[str, ...] = ()
 
 
 class WebhookReply(Answer, frozen=True, array_like=True, tag=420):
@@ -110,6 +126,7 @@ class CreateWebhook(Request[WebhookIssued], frozen=True, array_like=True, tag=42
     mode: Literal["shared", "keyed", "fair"] | None
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     token: _Token
+    credentials: WebhookCredentials | None = None
 
 
 class UpdateWebhook(Request[WebhookReply], frozen=True, array_like=True, tag=424):
@@ -121,6 +138,8 @@ class UpdateWebhook(Request[WebhookReply], frozen=True, array_like=True, tag=424
     topic: Name
     group: Name
     settings: WebhookSettings
+    #: Only `headers` can be changed here.
+    credentials: WebhookCredentials | None = None
 
 
 class RotateWebhook(Request[WebhookIssued], frozen=True, array_like=True, tag=425):
@@ -133,6 +152,8 @@ class RotateWebhook(Request[WebhookIssued], frozen=True, array_like=True, tag=42
     group: Name
     overlap_ms: _Span
     token: _Token
+    #: Only `secret` can be changed here.
+    credentials: WebhookCredentials | None = None
 
 
 class GetWebhook(Request[WebhookReply], frozen=True, array_like=True, tag=426):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import logging
 import ssl
+from base64 import b64encode
 from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
@@ -36,13 +37,14 @@ if TYPE_CHECKING:
 logger = logging.getLogger(__name__)
 
 _KEY_BYTES_MIN: Final = 32
+_LOGIN_BYTES_MAX: Final = 1024
 
 
 class WebhookSupport:
     """Loads and runs the webhook front end if `webhook_allow` is set.
 
     Raises:
-        ConfigError: the key file or the CA file is unusable.
+        ConfigError: the key file, the CA file or the proxy's login is unusable.
     """
 
     def __init__(self, env: Environment, config: Config) -> None:
@@ -50,13 +52,13 @@ class WebhookSupport:
         self._config = config
         self._keyring = Keyring(_read_key(env, config.webhook_key_file), env.random.randbytes)
         self._tls = _tls_context(config)
+        self._proxy_headers = _proxy_login(env, config)
         self._senders: Senders | None = None
         #: The addresses that this node has bound, as HOST:PORT.
         self.bound: list[str] = []
-        if config.webhook_allow_net and not config.webhook_allow:
-            logger.warning(
-                "webhooks are off: webhook_allow_net has no effect without webhook_allow"
-            )
+        for name in ("webhook_allow_net", "webhook_proxy"):
+            if getattr(config, name) and not config.webhook_allow:
+                logger.warning("webhooks are off: %s has no effect without webhook_allow", name)
 
     def admin(
         self,
@@ -92,7 +94,7 @@ class WebhookSupport:
             # The HTTP client is slow to import.
             from chronosdb.node.frontends.webhooks.senders import Senders  # noqa: PLC0415
 
-            self._senders = Senders(service, self._env, self._tls)
+            self._senders = Senders(service, self._env, self._tls, self._proxy_headers)
             nursery.start_soon(self._senders.run)
 
     async def stop(self) -> None:
@@ -130,6 +132,21 @@ def _read_key(env: Environment, path: str) -> bytes:
         )
         raise ConfigError([problem])
     return key
+
+
+def _proxy_login(env: Environment, config: Config) -> list[tuple[bytes, bytes]]:
+    """Return the headers that log in at the proxy."""
+    if not (path := config.webhook_proxy_auth_file):
+        return []
+    if config.webhook_proxy is None:
+        raise ConfigError(["webhook_proxy_auth_file needs webhook_proxy"])
+    try:
+        login = env.disk.read_file(path).strip(b"\r\n")
+    except OSError as error:
+        raise unreadable("webhook_proxy_auth_file", path, error) from None
+    if b":" not in login or b"\n" in login or len(login) > _LOGIN_BYTES_MAX:
+        raise ConfigError([f"webhook_proxy_auth_file {path} must hold one line: USER:PASSWORD"])
+    return [(b"proxy-authorization", b"Basic " + b64encode(login))]
 
 
 def _tls_context(config: Config) -> ssl.SSLContext | None:

@@ -176,7 +176,8 @@ def _webhook_warnings(view: ClusterView) -> Iterator[str]:
         yield (
             "a backup holds no webhook secrets: unless the nodes have the --webhook-key-file that"
             " issued them, each webhook waits for `chronos webhook rotate`. With that file, webhooks"
-            " resume at once; to test a restore, start without --webhook-allow"
+            " resume at once, except those with their own secret or headers; to test a restore, start"
+            " without --webhook-allow"
         )
 
 

@@ -11,7 +11,7 @@ from typing import Any, Final, Literal
 
 import click
 
-from chronosdb.node.configuration.origins import ORIGINS, SUBNETS, Origin, Subnet
+from chronosdb.node.configuration.origins import ORIGINS, PROXY, SUBNETS, Origin, Subnet
 from chronosdb.node.configuration.setting_kinds import (
     ADDRESS,
     ADDRESS_OR_NOTHING,
@@ -177,6 +177,15 @@ class Config:
     )
     webhook_ca: str = setting(
         "", PATH_OR_NOTHING, "PEM file with CAs to trust for webhooks, besides the system's."
+    )
+    webhook_proxy: Origin | None = setting(
+        "",
+        PROXY,
+        "HTTP proxy for all webhook calls, such as http://proxy.internal:3128. It resolves the "
+        "endpoints' names, so it must refuse the addresses that webhooks may not reach.",
+    )
+    webhook_proxy_auth_file: str = setting(
+        "", PATH_OR_NOTHING, "File with USER:PASSWORD, if webhook_proxy needs a Basic login."
     )
     webhook_key_file: str = setting(
         "",

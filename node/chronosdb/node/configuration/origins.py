@@ -37,6 +37,11 @@ class Origin(NamedTuple):
         host = f"[{self.host}]" if ":" in self.host else self.host
         return host if self.port == _PORTS[self.scheme] else f"{host}:{self.port or '*'}"
 
+    @property
+    def host_and_port(self) -> str:
+        """The host and the port, as CONNECT names them."""
+        return f"[{self.host}]:{self.port}" if ":" in self.host else f"{self.host}:{self.port}"
+
     def __str__(self) -> str:
         return f"{self.scheme}://{self.authority}"
 
@@ -93,6 +98,18 @@ def _read_origin(text: str) -> Origin:
     return origin
 
 
+def _read_proxy(text: str) -> Origin | None:
+    if not text:
+        return None
+    try:
+        origin, target = split_url(text)
+    except ValueError as error:
+        raise ValueError(f"invalid proxy: {error}") from None
+    if origin.scheme != "http" or target != "/":
+        raise ValueError("write the proxy like http://proxy.internal:3128")
+    return origin
+
+
 def _read_subnet(text: str) -> Subnet:
     try:
         return ip_network(text)
@@ -103,4 +120,5 @@ def _read_subnet(text: str) -> Subnet:
 
 
 ORIGINS: Final = Kind.list_of("ORIGIN", _read_origin)
+PROXY: Final = Kind("URL", _read_proxy, lambda origin: "" if origin is None else str(origin))
 SUBNETS: Final = Kind.list_of("CIDR", _read_subnet)

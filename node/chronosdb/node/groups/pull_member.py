@@ -95,6 +95,18 @@ class PullMember:
                 raise error
         return lost
 
+    def _delay_ms(self, dispatcher: Dispatcher, request: SettleLeases, lease: Lease) -> int | None:
+        """Return the delay of a nack, or None for the group's backoff."""
+        queue = dispatcher.queue(self._group)
+        if request.ms is None or not request.at_least or queue is None:
+            return request.ms
+        held = queue.leases(lease.position, lease.position + 1)
+        backoff_ms = queue.policy.delay_ms(
+            1 + max((one.failures for *_, one in held), default=0), 0
+        )
+        is_below_jitter = request.ms <= backoff_ms * (1 - queue.policy.jitter)
+        return None if is_below_jitter else max(request.ms, backoff_ms)
+
     def _apply(
         self, dispatcher: Dispatcher, request: SettleLeases, lease: Lease, done: Outcome
     ) -> bool:
@@ -106,7 +118,7 @@ class PullMember:
                     member,
                     lease.position,
                     lease.attempt,
-                    delay_ms=request.ms,
+                    delay_ms=self._delay_ms(dispatcher, request, lease),
                     reason=request.reason,
                     outcome=done,
                     final=request.verdict == "dead_letter",

@@ -63,6 +63,8 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     #: Whether a nack counts towards `max_attempts`. False needs feature level 2.
     counts: bool = True
     error: m.ErrorTrace | None = None
+    #: Whether a nack's `ms` is only a minimum, beside the backoff. Nodes below 0.4.0 ignore this.
+    at_least: bool = False
 
 
 class LeasesLost(Message, frozen=True, array_like=True, tag=243):

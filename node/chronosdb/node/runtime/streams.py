@@ -50,6 +50,10 @@ class Stream(trio.abc.HalfCloseableStream):
                 return True
         return False
 
+    def has_input(self) -> bool:
+        """Return whether data or the end of the stream has arrived, and waits to be received."""
+        return False
+
     def uses_reserved_descriptor(self) -> bool:
         """Return whether this connection took a file descriptor that is reserved for data files."""
         return False
@@ -89,6 +93,14 @@ class TcpStream(Stream):
             return self._socket.send(data)
         except OSError:
             return 0
+
+    @override
+    def has_input(self) -> bool:
+        try:
+            self._socket.recv(1, socket.MSG_PEEK)
+        except OSError as error:
+            return not isinstance(error, BlockingIOError)
+        return True
 
     @override
     def uses_reserved_descriptor(self) -> bool:

@@ -53,6 +53,11 @@ class TlsStream(Stream):
         return self._session.certificate_name()
 
     @override
+    def has_input(self) -> bool:
+        transport = self._transport
+        return self._session.has_input or (isinstance(transport, Stream) and transport.has_input())
+
+    @override
     def send_now(self, data: bytes | memoryview) -> int:
         if self._unsent:
             return 0

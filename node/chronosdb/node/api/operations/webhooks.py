@@ -32,25 +32,45 @@ class WebhookOperations(BaseSession):
         mode: str | None = None,
         start: str | int = "earliest",
         token: bytes,
+        credentials: m.WebhookCredentials | None = None,
     ) -> m.WebhookIssued:
         """Create a webhook and issue its secret. Calls with the same `token` get the same one."""
         return await self._backend.webhooks.create(
-            (topic, group), settings, mode=mode, start=start, token=token, owner=self._owner
+            (topic, group),
+            settings,
+            mode=mode,
+            start=start,
+            token=token,
+            owner=self._owner,
+            credentials=credentials,
         )
 
     @operation(Action.ADMINISTER, on_group, m.UpdateWebhook, _consume)
     async def update_webhook(
-        self, topic: str, group: str, *, settings: m.WebhookSettings
+        self,
+        topic: str,
+        group: str,
+        *,
+        settings: m.WebhookSettings,
+        credentials: m.WebhookCredentials | None = None,
     ) -> m.Webhook:
         """Change those of a webhook's settings that are not None."""
-        return await self._backend.webhooks.update((topic, group), settings, self._owner)
+        return await self._backend.webhooks.update(
+            (topic, group), settings, self._owner, credentials
+        )
 
     @operation(Action.ADMINISTER, on_group, m.RotateWebhook, _consume)
     async def rotate_webhook(
-        self, topic: str, group: str, *, overlap_ms: int, token: bytes
+        self,
+        topic: str,
+        group: str,
+        *,
+        overlap_ms: int,
+        token: bytes,
+        credentials: m.WebhookCredentials | None = None,
     ) -> m.WebhookIssued:
         """Issue a new secret. Calls with the same `token` get the same one."""
-        return await self._backend.webhooks.rotate((topic, group), overlap_ms, token)
+        return await self._backend.webhooks.rotate((topic, group), overlap_ms, token, credentials)
 
     @operation(Action.ADMINISTER, on_group, m.DeleteWebhook)
     async def delete_webhook(self, topic: str, group: str, *, keep_group: bool = False) -> None:

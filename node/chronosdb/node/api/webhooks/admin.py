@@ -13,7 +13,12 @@ from typing import Any, Final
 import trio
 from msgspec.structs import replace
 
-from chronosdb.node.api.webhooks.definition import Definition, decode_definition, encode_definition
+from chronosdb.node.api.webhooks.definition import (
+    Definition,
+    decode_definition,
+    encode_definition,
+    with_headers,
+)
 from chronosdb.node.api.webhooks.targets import Key, Targets
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.configuration.origins import split_url
@@ -29,6 +34,7 @@ from chronosdb.raft import FeatureLevel, SwapWebhook, WebhookRecord
 from chronosdb.wire import messages as m
 from chronosdb.wire.controls import check_controls
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound
+from chronosdb.wire.webhook_credentials import check_headers, secret_bytes
 
 logger = logging.getLogger(__name__)
 
@@ -82,6 +88,7 @@ class WebhookAdmin:
         start: str | int,
         token: bytes,
         owner: str,
+        credentials: m.WebhookCredentials | None,
     ) -> m.WebhookIssued:
         """Create a webhook, and its group unless that exists.
 
@@ -93,6 +100,7 @@ class WebhookAdmin:
             raise InvalidArgument("a new webhook needs a url")
         await self.targets.destinations.check(settings.url)
         await self._catch_up()
+        headers, secret = self._checked(credentials)
         if key not in self._metadata.view.webhooks:
             controls = self._new_controls(key, settings)
             await self._controls.create(*key, mode, start)
@@ -100,28 +108,48 @@ class WebhookAdmin:
             now_ms = self._clock.now_ms()
             definition = Definition(settings.url, _TIMEOUT_MS, _CONCURRENCY, owner, now_ms)
             record = WebhookRecord(encode_definition(_changed(definition, settings)))
-            await self._swap(key, _NO_RECORD, self._keyring.rotated(record, token, now_ms, 0))
+            record = self._keyring.rotated(record, token, now_ms, 0, secret)
+            await self._swap(key, _NO_RECORD, with_headers(record, headers or {}))
         return await self._issued(key, token)
 
-    async def update(self, key: Key, settings: m.WebhookSettings, owner: str) -> m.Webhook:
+    async def update(
+        self,
+        key: Key,
+        settings: m.WebhookSettings,
+        owner: str,
+        credentials: m.WebhookCredentials | None,
+    ) -> m.Webhook:
         """Change the settings that are not None. The user who sets the URL owns the webhook."""
         if settings.url is not None:
             await self.targets.destinations.check(settings.url)
         record = await self._latest(key)
+        headers, secret = self._checked(credentials)
+        if secret:
+            raise InvalidArgument("an update cannot change the secret; rotate it")
+        if headers is None and settings.url is not None:
+            _check_same_origin(decode_definition(record.definition), settings.url)
         controls, reset = _controls(settings), ["rate"] if settings.rate == 0 else []
         if controls or reset:
             await self._controls.update(*key, controls, reset)
         definition = _changed(decode_definition(record.definition), settings)
         if settings.url is not None:
             definition = replace(definition, owner=owner)
-        await self._swap(key, record, record._replace(definition=encode_definition(definition)))
+        changed = record._replace(definition=encode_definition(definition))
+        await self._swap(
+            key, record, changed if headers is None else with_headers(changed, headers)
+        )
         return await self._described(key)
 
-    async def rotate(self, key: Key, overlap_ms: int, token: bytes) -> m.WebhookIssued:
+    async def rotate(
+        self, key: Key, overlap_ms: int, token: bytes, credentials: m.WebhookCredentials | None
+    ) -> m.WebhookIssued:
         """Issue a new secret, and let the earlier ones expire within `overlap_ms`."""
         record = await self._latest(key)
+        headers, secret = self._checked(credentials)
+        if headers is not None:
+            raise InvalidArgument("a rotation cannot change the headers; update the webhook")
         if self._keyring.issued_for(record, token) is None:
-            rotated = self._keyring.rotated(record, token, self._clock.now_ms(), overlap_ms)
+            rotated = self._keyring.rotated(record, token, self._clock.now_ms(), overlap_ms, secret)
             await self._swap(key, record, rotated)
         return await self._issued(key, token)
 
@@ -155,6 +183,14 @@ class WebhookAdmin:
                     f"group {name!r} of topic {topic!r} is a webhook; delete it with `chronos webhook"
                     f" delete {topic} {name}`"
                 )
+
+    def _checked(self, given: m.WebhookCredentials | None) -> tuple[dict[str, str] | None, bytes]:
+        """Return the headers or None, and the secret or b"", if the cluster can store them."""
+        if given is None:
+            return None, b""
+        require_level(self._metadata.view, FeatureLevel.V3, "a webhook's own headers or secret")
+        headers = None if given.headers is None else check_headers(given.headers)
+        return headers, b"" if given.secret is None else secret_bytes(given.secret)
 
     def _new_controls(self, key: Key, settings: m.WebhookSettings) -> dict[str, float]:
         """Return the given controls, and defaults for those that the group and topic do not set."""
@@ -262,11 +298,21 @@ class WebhookAdmin:
                 (s.expires_ms or 0 for s in older if s.signs_at(now_ms)), default=None
             ),
             status=status or m.WebhookStatus("unknown", silence, node),
+            header_names=definition.header_names,
         )
 
     async def _serve_report(self, _peer: str, _request: f.ReportWebhooks) -> f.WebhookReport:
         await trio.lowlevel.checkpoint()
         return f.WebhookReport([(*key, one) for key, one in self.targets.statuses().items()])
+
+
+def _check_same_origin(definition: Definition, url: str) -> None:
+    """Refuse a URL that would disclose the values of a webhook's headers to another origin."""
+    if definition.header_names and split_url(url)[0] != split_url(definition.url)[0]:
+        raise InvalidArgument(
+            "the webhook has headers, which are not sent to another origin unasked: give them"
+            " again with the URL (--header), or remove them (--no-headers)"
+        )
 
 
 def _changed(definition: Definition, settings: m.WebhookSettings) -> Definition:

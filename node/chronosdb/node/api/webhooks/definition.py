@@ -3,23 +3,27 @@
 A definition holds no secret, only a salt for each. A secret is the HMAC of its salt under a key:
 that of `webhook_key_file`, or else a random one that the metadata keeps beside the definition, and
 that backups leave out. A fingerprint tells whether a node has the right key.
+
+The secrets and header values that a user supplies are kept beside the definition too, in a `Vault`.
 """
 
 from __future__ import annotations
 
 import hmac
 from base64 import b64encode
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from chronosdb.raft import WebhookRecord
 from chronosdb.wire.errors import Conflict
+from chronosdb.wire.webhook_credentials import SECRET_PREFIX
 
 _KEY_BYTES: Final = 32
+_LEVEL_2_FIELDS: Final = 6
 #: The secrets that may sign a request, including those of unfinished rotations.
 _SECRETS_MAX: Final = 5
 
@@ -28,6 +32,7 @@ class SecretInfo(msgspec.Struct, frozen=True, array_like=True):
     """The public part of a secret."""
 
     salt: bytes
+    #: Empty for a secret that a user has supplied: it might be guessed from a hash.
     fingerprint: bytes
     created_ms: int
     #: None for the newest secret.
@@ -48,6 +53,34 @@ class Definition(msgspec.Struct, frozen=True, array_like=True):
     created_ms: int
     #: The newest is first.
     secrets: tuple[SecretInfo, ...] = ()
+    #: The fields from here on need feature level 3.
+    header_names: tuple[str, ...] = ()
+    #: Counts the changes of the headers, so that a compare-and-set of the definition covers them.
+    headers_version: int = 0
+    #: Whether the record's keys are an encoded `Vault`, and not just its first field.
+    has_vault: bool = False
+
+
+class Vault(msgspec.Struct, frozen=True, array_like=True):
+    """The part of a webhook that backups leave out."""
+
+    #: The keys from which secrets are derived, joined.
+    keys: bytes = b""
+    #: The secrets that a user has supplied, by salt.
+    supplied: dict[bytes, bytes] = {}
+    headers: dict[str, str] = {}
+
+    def __repr__(self) -> str:
+        return "Vault(...)"
+
+
+class OwnHeaders(NamedTuple):
+    """The headers that a user has given a webhook."""
+
+    pairs: tuple[tuple[bytes, bytes], ...]
+
+    def __repr__(self) -> str:
+        return f"OwnHeaders({[name for name, _ in self.pairs]})"
 
 
 class Secret(NamedTuple):
@@ -55,20 +88,54 @@ class Secret(NamedTuple):
 
     info: SecretInfo
     value: bytes
-    #: The stored key from which it is derived; empty for that of the key file.
+    #: The stored key from which it is derived; empty for that of the key file, or if it is supplied.
     key: bytes
 
     @property
     def text(self) -> str:
         """The secret as a Standard Webhooks library takes it."""
-        return "whsec_" + b64encode(self.value).decode()
+        return SECRET_PREFIX + b64encode(self.value).decode()
 
     def __repr__(self) -> str:
         return f"Secret({self.info!r})"
 
 
 decode_definition: Final = msgspec.msgpack.Decoder(Definition).decode
-encode_definition: Final = msgspec.msgpack.Encoder().encode
+_encode: Final = msgspec.msgpack.Encoder().encode
+_decode_vault: Final = msgspec.msgpack.Decoder(Vault).decode
+
+
+def encode_definition(definition: Definition) -> bytes:
+    """Encode a definition, in the format of feature level 2 if that can hold it."""
+    fields = astuple(definition)
+    return _encode(fields if any(fields[_LEVEL_2_FIELDS:]) else fields[:_LEVEL_2_FIELDS])
+
+
+def own_headers(record: WebhookRecord) -> OwnHeaders:
+    """Return a webhook's headers. After a restore there are none, although the definition names them."""
+    headers = _vault(record).headers
+    return OwnHeaders(tuple((name.encode(), value.encode()) for name, value in headers.items()))
+
+
+def with_headers(record: WebhookRecord, headers: Mapping[str, str]) -> WebhookRecord:
+    """Return a record with these headers instead of its own."""
+    definition, vault = decode_definition(record.definition), _vault(record)
+    if (vault.headers, definition.header_names) == (headers, tuple(headers)):
+        return record
+    version = definition.headers_version + 1
+    definition = replace(definition, header_names=tuple(headers), headers_version=version)
+    return _record(definition, replace(vault, headers=dict(headers)))
+
+
+def _vault(record: WebhookRecord) -> Vault:
+    is_encoded = record.keys and decode_definition(record.definition).has_vault
+    return _decode_vault(record.keys) if is_encoded else Vault(record.keys)
+
+
+def _record(definition: Definition, vault: Vault) -> WebhookRecord:
+    has_vault = bool(vault.supplied or vault.headers)
+    keys = _encode(vault) if has_vault else vault.keys
+    return WebhookRecord(encode_definition(replace(definition, has_vault=has_vault)), keys)
 
 
 class Keyring:
@@ -80,13 +147,17 @@ class Keyring:
 
     def secrets(self, record: WebhookRecord) -> list[Secret]:
         """Return those of a webhook's secrets whose key this node has, the newest first."""
-        stored = [record.keys[i : i + _KEY_BYTES] for i in range(0, len(record.keys), _KEY_BYTES)]
-        return [
-            Secret(info, value, key)
-            for info in decode_definition(record.definition).secrets
-            for key in (*stored, b"")
-            if _fingerprint(value := self._derive(key, info.salt)) == info.fingerprint
-        ]
+        vault, found = _vault(record), []
+        stored = [vault.keys[i : i + _KEY_BYTES] for i in range(0, len(vault.keys), _KEY_BYTES)]
+        for info in decode_definition(record.definition).secrets:
+            if info.salt in vault.supplied:
+                found.append(Secret(info, vault.supplied[info.salt], b""))
+            found += [
+                Secret(info, value, key)
+                for key in (*stored, b"")
+                if _fingerprint(value := self._derive(key, info.salt)) == info.fingerprint
+            ]
+        return found
 
     def issued_for(self, record: WebhookRecord, token: bytes) -> Secret | None:
         """Return the secret that an earlier attempt of a request was issued, if there is one."""
@@ -94,24 +165,30 @@ class Keyring:
         return next((one for one in self.secrets(record) if one.info.salt == salt), None)
 
     def rotated(
-        self, record: WebhookRecord, token: bytes, now_ms: int, overlap_ms: int
+        self, record: WebhookRecord, token: bytes, now_ms: int, overlap_ms: int, given: bytes = b""
     ) -> WebhookRecord:
-        """Return a record with a new secret, in which the others expire within `overlap_ms`."""
-        key, salt = b"" if self._file_key else self._random_bytes(_KEY_BYTES), _salt(token)
-        infos, keys = [SecretInfo(salt, _fingerprint(self._derive(key, salt)), now_ms)], key
-        end_ms = now_ms + overlap_ms
+        """Return a record with a new secret, in which the others expire within `overlap_ms`.
+
+        The secret is `given`, or else generated.
+        """
+        salt, end_ms = _salt(token), now_ms + overlap_ms
+        keys = b"" if given or self._file_key else self._random_bytes(_KEY_BYTES)
+        infos = [SecretInfo(salt, b"" if given else _fingerprint(self._derive(keys, salt)), now_ms)]
+        supplied = {salt: given} if given else {}
         for older in self.secrets(record):
             info = replace(older.info, expires_ms=min(older.info.expires_ms or end_ms, end_ms))
-            if info.signs_at(now_ms):
+            if info.signs_at(now_ms) and older.value != given:
                 infos.append(info)
                 keys += older.key
+                if not info.fingerprint:
+                    supplied[info.salt] = older.value
         if len(infos) > _SECRETS_MAX:
             raise Conflict(
                 f"the webhook already signs with {_SECRETS_MAX} secrets; wait for the end of an"
                 " overlap, or rotate with an overlap of 0"
             )
         definition = replace(decode_definition(record.definition), secrets=tuple(infos))
-        return WebhookRecord(encode_definition(definition), keys)
+        return _record(definition, replace(_vault(record), keys=keys, supplied=supplied))
 
     def _derive(self, stored_key: bytes, salt: bytes) -> bytes:
         return hmac.digest(stored_key or self._file_key, b"webhook secret " + salt, "sha256")

@@ -35,6 +35,8 @@ class Destinations:
     ) -> None:
         self._origins = config.webhook_allow
         self._subnets = config.webhook_allow_net
+        #: If set, all connections go to it, and it resolves the endpoints' names.
+        self.proxy = config.webhook_proxy
         self._network = network
         self._own = own
 
@@ -61,7 +63,8 @@ class Destinations:
     async def addresses(self, origin: Origin) -> list[str]:
         """Resolve an origin's host, and return those of its addresses that may be called.
 
-        The caller must connect to one of these, because a second lookup could give others.
+        The caller must connect to one of these, because a second lookup could give others. With a
+        proxy, these are the proxy's addresses, and the origin's is checked only if it is a literal.
 
         Raises:
             InvalidArgument: the origin or each of its addresses is refused.
@@ -69,7 +72,13 @@ class Destinations:
         """
         if refusal := self.refusal(origin):
             raise InvalidArgument(refusal)
-        found = await self._resolve(origin.host)
+        if self.proxy is None:
+            return await self._allowed(origin, await self._resolve(origin.host))
+        if (literal := _literal(origin.host)) is not None:
+            await self._allowed(origin, [literal])
+        return list(map(str, await self._resolve(self.proxy.host)))
+
+    async def _allowed(self, origin: Origin, found: list[_Ip]) -> list[str]:
         refusals = {one: await self._address_refusal(_unwrapped(one), origin) for one in found}
         if all(refusals.values()):
             raise InvalidArgument(f"webhooks may not call {origin}: {refusals[found[0]]}")
@@ -102,9 +111,15 @@ class Destinations:
         return False
 
     async def _resolve(self, host: str) -> list[_Ip]:
-        with suppress(ValueError):
-            return [ip_address(host)]
+        if (literal := _literal(host)) is not None:
+            return [literal]
         return list(map(ip_address, await self._network.resolve(host)))
+
+
+def _literal(host: str) -> _Ip | None:
+    with suppress(ValueError):
+        return ip_address(host)
+    return None
 
 
 def _unwrapped(address: _Ip) -> _Ip:

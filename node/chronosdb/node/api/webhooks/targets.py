@@ -17,7 +17,13 @@ from msgspec.structs import replace
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.directory import ADMIN_USER
-from chronosdb.node.api.webhooks.definition import Keyring, Secret, decode_definition
+from chronosdb.node.api.webhooks.definition import (
+    Keyring,
+    OwnHeaders,
+    Secret,
+    decode_definition,
+    own_headers,
+)
 from chronosdb.node.api.webhooks.destinations import Destinations
 from chronosdb.node.configuration.origins import Origin, split_url
 from chronosdb.node.metadata.metadata import Metadata
@@ -45,6 +51,7 @@ class Target(NamedTuple):
     timeout_ms: int
     concurrency: int
     secrets: list[Secret]
+    headers: OwnHeaders
     paused: bool
     #: Why no call may be made, with the remedy; empty if calls are allowed.
     obstacle: str
@@ -129,6 +136,11 @@ class Targets:
             kind, text = ProblemKind.WEBHOOK_STOPPED, f"is {status.state}: {status.detail}"
             if status.state == "down":
                 kind, text = ProblemKind.WEBHOOK_DOWN, f"{text}; its events wait for the endpoint"
+            elif status.state == "failing":
+                kind = ProblemKind.WEBHOOK_FAILING
+                text += (
+                    "; its recent calls have all failed, so check the endpoint and its credentials"
+                )
             elif (status.state, status.detail) == ("paused", GONE_REASON):
                 text += f"; fix or update it, then run `chronos webhook resume {topic} {group}`"
             elif status.state != "blocked":
@@ -146,7 +158,13 @@ class Targets:
             obstacle = (
                 f"node {self._fanout.me} lacks the key of its secret, as after a restore; give it"
                 " the original --webhook-key-file if there was one, or run `chronos webhook rotate"
-                f" {key[0]} {key[1]}`"
+                f" {key[0]} {key[1]}`, with --secret-file to keep the endpoint's secret"
+            )
+        headers = own_headers(view.webhooks[key])
+        if not obstacle and definition.header_names and not headers.pairs:
+            obstacle = (
+                f"it lacks the values of its headers ({', '.join(definition.header_names)}), as after"
+                f" a restore; run `chronos webhook update {key[0]} {key[1]} --header @FILE`"
             )
         paused = bool(view.groups[key].paused_ms)
         return Target(
@@ -156,6 +174,7 @@ class Targets:
             definition.timeout_ms,
             definition.concurrency,
             secrets,
+            headers,
             paused,
             obstacle,
         )

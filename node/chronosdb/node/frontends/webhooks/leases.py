@@ -27,6 +27,7 @@ class Settlement(NamedTuple):
     ms: int | None = None
     reason: str = ""
     counts: bool = True
+    at_least: bool = False
 
 
 class Leases:

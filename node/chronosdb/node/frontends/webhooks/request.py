@@ -6,7 +6,7 @@ import hmac
 import json
 import re
 from base64 import b64encode
-from collections.abc import Iterable, Iterator
+from collections.abc import Hashable, Iterator
 from hashlib import blake2b
 from typing import Final, NamedTuple, TypeAlias
 from urllib.parse import quote_from_bytes
@@ -15,6 +15,7 @@ import msgspec
 
 from chronosdb.client.meta import decode_meta
 from chronosdb.node.api.operations.stateless import Lease
+from chronosdb.node.api.webhooks.targets import Target
 from chronosdb.node.frontends.http.guard import WEBHOOK_AGENT
 from chronosdb.node.frontends.http.models import header_value
 from chronosdb.wire import EventBatch
@@ -25,7 +26,12 @@ Headers: TypeAlias = list[tuple[bytes, bytes]]
 
 #: Event headers that are also sent under their own name, if they are printable ASCII.
 _PASSED_ON: Final = frozenset({"content-type", "traceparent", "tracestate"})
-_PRINTABLE: Final = re.compile(r"[!-~]([ -~]*[!-~])?")
+_PRINTABLE: Final = re.compile(r"[!-~]([ -~]{0,510}[!-~])?")
+#: Tomcat and Jetty take 8 KiB for a request's head, and nginx and gunicorn as much for one line.
+#: The rest is for the framing headers and those that proxies add.
+_HEAD_BYTES: Final = 7 * 1024
+#: What `chronos-meta` may take even beside a long URL, a long key and the webhook's own headers.
+_META_BYTES_MIN: Final = 1024
 _check_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
 
@@ -41,6 +47,16 @@ class Delivery(NamedTuple):
     key: bytes | None
     meta: bytes
     payload: bytes
+
+    @property
+    def identity(self) -> Hashable:
+        """What all attempts of the event have in common."""
+        return self.partition, self.offset
+
+    @property
+    def source(self) -> Hashable:
+        """Its key, or else its identity."""
+        return self.key or self.identity
 
     @property
     def nbytes(self) -> int:
@@ -66,10 +82,10 @@ def deliveries(frame: m.Deliver) -> Iterator[Delivery]:
         )
 
 
-def request_headers(
-    topic: str, group: str, event: Delivery, secrets: Iterable[bytes], now_ms: int
-) -> Headers:
+def request_headers(target: Target, event: Delivery, now_ms: int) -> Headers:
     """Return the headers for one attempt. Users' text is encoded, so it cannot end a header."""
+    topic, group = target.topic, target.group
+    secrets = (one.value for one in target.secrets if one.info.signs_at(now_ms))
     name, timestamp = _webhook_id(topic, group, event), b"%d" % (now_ms // 1000)
     signed = b".".join((name, timestamp, event.payload))
     signatures = (b"v1," + b64encode(hmac.digest(secret, signed, "sha256")) for secret in secrets)
@@ -86,8 +102,10 @@ def request_headers(
     }
     if event.key:
         headers[b"chronos-key"] = quote_from_bytes(event.key, "/:").encode()
+    headers.update(target.headers.pairs)
     if event.meta:
-        headers.update(_meta_headers(event.meta))
+        used = len(target.path) + sum(len(name) + len(text) + 4 for name, text in headers.items())
+        headers = dict(_meta_headers(event.meta, _HEAD_BYTES - used)) | headers
     if b"content-type" not in headers:
         headers[b"content-type"] = _content_type(event.payload)
     return list(headers.items())
@@ -102,14 +120,29 @@ def _webhook_id(topic: str, group: str, event: Delivery) -> bytes:
     return b"msg_" + blake2b(place.encode() + event.message_id, digest_size=16).hexdigest().encode()
 
 
-def _meta_headers(raw: bytes) -> Iterator[tuple[bytes, bytes]]:
+def _meta_headers(raw: bytes, room: int) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the headers for an event's own. The largest are left out until the rest fit `room`."""
     meta = {name: header_value(value) for name, value in decode_meta(raw).items()}
-    # msgspec writes what the HTTP API does; `json` then escapes all but printable ASCII.
-    plain = json.loads(msgspec.json.encode(meta))
-    yield b"chronos-meta", json.dumps(plain, separators=(",", ":")).encode()
     for name, value in meta.items():
         if name.lower() in _PASSED_ON and isinstance(value, str) and _PRINTABLE.fullmatch(value):
+            room -= len(name) + len(value) + 4
             yield name.lower().encode(), value.encode()
+    # msgspec writes what the HTTP API does; `json` then escapes all but printable ASCII.
+    plain = json.loads(msgspec.json.encode(meta))
+    text = _compact(plain)
+    if (excess := len(text) - max(room, _META_BYTES_MIN)) > 0:
+        sizes = {name: len(_compact({name: value})) - 1 for name, value in plain.items()}
+        for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
+            del plain[name]
+            if (excess := excess - sizes[name]) <= 0:
+                break
+        text = _compact(plain)
+        yield b"chronos-meta-omitted", b"%d" % (len(sizes) - len(plain))
+    yield b"chronos-meta", text.encode()
+
+
+def _compact(value: object) -> str:
+    return json.dumps(value, separators=(",", ":"))
 
 
 def _content_type(payload: bytes) -> bytes:

@@ -5,17 +5,22 @@ from __future__ import annotations
 import logging
 import math
 from collections import Counter
+from collections.abc import Hashable
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
-from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Pull
+from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Lease, Pull
 from chronosdb.node.api.service import Session
 from chronosdb.node.api.webhooks.targets import GONE_REASON, Target
 from chronosdb.node.frontends.webhooks import pace
+from chronosdb.node.frontends.webhooks.blame import UNAVAILABLE, Failure
 from chronosdb.node.frontends.webhooks.capacity import CallMemory
-from chronosdb.node.frontends.webhooks.connections import Connections, Dialer, NoResponse, NotSent
+from chronosdb.node.frontends.webhooks.connections import Connections
+from chronosdb.node.frontends.webhooks.dialer import Dialer
 from chronosdb.node.frontends.webhooks.leases import Leases, Settlement
+from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
 from chronosdb.node.frontends.webhooks.request import Delivery, deliveries, request_headers
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
@@ -35,14 +40,26 @@ _CALL_GRACE_S: Final = 2.0
 _ACK_GRACE_S: Final = 1.0
 #: The time after which a 410 is tried again if the group could not be paused.
 _GONE_RETRY_S: Final = 5.0
+#: The events that are remembered to have paused the group.
+_GONE_MAX: Final = 10_000
+#: A webhook is failing after this many failed calls in a row, until it has made none for so long.
+_FAILING_AFTER: Final = 5
+_FAILING_MS: Final = 24 * 3_600_000
+#: The due retries that a probe passes over in search of a fresh event.
+_PASSED_OVER_MAX: Final = 64
+_PROBES_ONLY: Final = "not sent, because the endpoint is down"
+_KEY_WAITS: Final = "not sent, because the calls for its key keep failing"
 _ACK: Final = Settlement("ack")
 _INTERRUPTED: Final = Settlement("nack", 0, "the webhook's sender stopped", counts=False)
 
 
 class _Call(NamedTuple):
     pace: pace.Pace
-    start: pace.Start
-    attempt: int
+    event: Delivery
+    #: What was known when it began.
+    slowdowns: int
+    was_up: bool
+    started_s: float
 
 
 class Sender:
@@ -57,7 +74,7 @@ class Sender:
         self.target = target
         self._name = f"{target.topic}/{target.group}"
         self._session = session
-        self._connections = Connections(dialer)
+        self._connections = Connections(dialer, self._name)
         self._env = env
         self._pace = pace.Pace(target.concurrency)
         self._memory = memory
@@ -65,6 +82,9 @@ class Sender:
         self._last_success_ms: int | None = None
         self._last_failure_ms: int | None = None
         self._last_error = ""
+        self._failed_in_a_row = 0
+        #: The events whose 410 has paused the group, the oldest first.
+        self._gone_events: dict[Hashable, None] = {}
         #: Set when a call may have become possible.
         self._changed = Signal()
         self._pulling = trio.CancelScope()
@@ -76,7 +96,7 @@ class Sender:
         before, self.target = self.target, target
         is_resumed = before.paused and not target.paused
         if is_resumed or (before.origin, before.path) != (target.origin, target.path):
-            self._pace = pace.Pace(target.concurrency)
+            self._pace, self._failed_in_a_row = pace.Pace(target.concurrency), 0
         self._pace.set_limit(target.concurrency)
         self._changed.set()
 
@@ -89,7 +109,10 @@ class Sender:
     def status(self) -> m.WebhookStatus:
         """Return the state of the endpoint, and the results of the calls so far."""
         state = "slowed" if self._pace.is_slowed(trio.current_time()) else "active"
-        state = "down" if self._pace.is_down else state
+        quiet_ms = self._env.clock.now_ms() - (self._last_failure_ms or 0)
+        if self._failed_in_a_row >= _FAILING_AFTER and quiet_ms < _FAILING_MS:
+            state = "failing"
+        state = "down" if self._pace.blame.is_down else state
         return m.WebhookStatus(
             state,
             detail="" if state == "active" else self._last_error,
@@ -128,21 +151,48 @@ class Sender:
                     await self._changed.wait()
                 continue
             try:
-                self._start_calls(await self._session.pull(request, self._room), calls)
+                if self._pace.blame.needs_fresh_probe:
+                    events = await self._pull_probe(request)
+                else:
+                    events = await self._lease(request)
+                for event in events:
+                    self.in_flight += 1
+                    self._bytes += event.nbytes
+                    self._memory.add(event.nbytes)
+                    calls.start_soon(self._deliver, event)
             except ChronosError as error:
                 self._note_error(f"cannot read the group's events: {error}")
                 await trio.sleep(backoff.next_s())
             else:
                 backoff.reset()
 
-    def _start_calls(self, frames: list[m.Deliver], calls: trio.Nursery) -> None:
-        for frame in frames:
+    async def _lease(self, request: Pull) -> list[Delivery]:
+        events = []
+        for frame in await self._session.pull(request, self._room):
             for event in deliveries(frame):
                 self._leases.hold(event.partition, event.lease, frame.lease_ms)
-                self.in_flight += 1
-                self._bytes += event.nbytes
-                self._memory.add(event.nbytes)
-                calls.start_soon(self._deliver, event)
+                events.append(event)
+        return events
+
+    async def _pull_probe(self, request: Pull) -> list[Delivery]:
+        """Lease a fresh event if there is one. Due retries come first, and are put off."""
+        retries: list[tuple[int, Lease]] = []
+        chosen: list[Delivery] = []
+        try:
+            while found := await self._lease(replace(request, wait_ms=0) if chosen else request):
+                retries += [(event.partition, event.lease) for event in chosen]
+                chosen = found
+                is_over = len(retries) >= _PASSED_OVER_MAX or not self._pace.blame.is_down
+                if is_over or found[0].lease.attempt == 1:
+                    break
+        except BaseException:
+            retries += [(event.partition, event.lease) for event in chosen]
+            raise
+        finally:
+            delay_s = self._pace.blame.outage_delay_s(trio.current_time())
+            for partition, lease in retries:
+                self._leases.settle(partition, lease, _put_off(delay_s, _PROBES_ONLY))
+        return chosen
 
     def _room(self) -> int:
         """Return the number of calls that may start now."""
@@ -164,62 +214,95 @@ class Sender:
             self._changed.set()
 
     async def _call(self, event: Delivery) -> Settlement:
-        target, now_ms = self.target, self._env.clock.now_ms()
-        secrets = (one.value for one in target.secrets if one.info.signs_at(now_ms))
-        headers = request_headers(target.topic, target.group, event, secrets, now_ms)
         # The result is about this endpoint, even if the URL has changed by then.
-        call = _Call(self._pace, self._pace.start(), event.lease.attempt)
+        blame, now_s = self._pace.blame, trio.current_time()
+        if wait_s := blame.skip_s(event.source, now_s):
+            return _put_off(wait_s, _KEY_WAITS)
+        call = _Call(self._pace, event, self._pace.slowdowns, blame.is_up, now_s)
+        target, now_ms = self.target, self._env.clock.now_ms()
+        headers = request_headers(target, event, now_ms)
+        blame.begin(event.source)
         try:
-            status, retry_after = await self._connections.post(
+            response = await self._connections.post(
                 target.origin, target.path, headers, event.payload, target.timeout_ms / 1000
             )
         except NotSent as error:
-            self._slow_down(call, str(error), 0, is_repeat=False)
+            self._not_sent(call, str(error), 0)
             # The event is the next probe too, so it arrives as soon as possible.
             return Settlement("nack", 0, self._last_error, counts=False)
         except NoResponse as error:
             return self._unavailable(call, str(error), None, 0)
+        finally:
+            blame.end(event.source)
+        return await self._judge(call, response)
+
+    async def _judge(self, call: _Call, response: Response) -> Settlement:
+        status = response.status
         if 200 <= status < 300:
             self._answered(call, "delivered")
-            self._last_success_ms = self._env.clock.now_ms()
+            self._last_success_ms, self._failed_in_a_row = self._env.clock.now_ms(), 0
+            if response.unfinished:
+                self._note_error(
+                    f"the body of HTTP {status} did not end ({response.unfinished}); its event"
+                    " was acked"
+                )
             return _ACK
         reason = f"HTTP {status}" + (" (redirects are not followed)" if status // 100 == 3 else "")
-        wait_s = pace.retry_after_s(retry_after, self._env.clock.now_ms())
-        if status in pace.UNAVAILABLE:
+        wait_s = pace.retry_after_s(response.retry_after, self._env.clock.now_ms())
+        if status in UNAVAILABLE:
             return self._unavailable(call, reason, status, wait_s)
-        if status == 410:
+        if status == 410 and call.event.identity not in self._gone_events:
             return await self._gone(call, reason)
         self._answered(call, "rejected")
-        self._note_error(reason)
-        return Settlement("nack", math.ceil(wait_s * 1000) or None, reason)
+        self._note_failure(reason)
+        return _failed_attempt(reason, wait_s)
 
     def _answered(self, call: _Call, outcome: str) -> None:
-        if call.pace.is_down:
+        if call.pace.blame.is_down:
             logger.info("the endpoint of webhook %s is available again", self._name)
-        call.pace.answered()
+        call.pace.blame.answered(call.event.source)
+        call.pace.speed_up()
         self.calls[outcome] += 1
 
-    def _slow_down(self, call: _Call, reason: str, wait_s: float, *, is_repeat: bool) -> None:
-        was_down = call.pace.is_down
-        call.pace.unavailable(call.start, trio.current_time(), wait_s, is_repeat=is_repeat)
-        if call.pace.is_down and not was_down:
-            logger.warning("the endpoint of webhook %s is down: %s", self._name, reason)
-        self.calls["unavailable"] += 1
-        self._note_error(reason)
+    def _not_sent(self, call: _Call, reason: str, wait_s: float) -> None:
+        was_down, now_s = call.pace.blame.is_down, trio.current_time()
+        call.pace.blame.not_sent(now_s)
+        call.pace.slow_down(call.slowdowns, now_s, wait_s, is_repeat=False)
+        self._note_unavailable(call, reason, was_down=was_down)
 
     def _unavailable(
         self, call: _Call, reason: str, status: int | None, wait_s: float
     ) -> Settlement:
-        self._slow_down(call, reason, wait_s, is_repeat=call.attempt > 1)
-        if pace.blames_event(call.start, call.attempt, status):
-            return Settlement("nack", math.ceil(wait_s * 1000) or None, self._last_error)
-        delay_s = call.pace.postponement_s(call.attempt, trio.current_time())
-        delay_s = max(delay_s * (1 - self._env.random.random() / 5), wait_s)
+        blame, event, now_s = call.pace.blame, call.event, trio.current_time()
+        was_down, attempt = blame.is_down, event.lease.attempt
+        asks_for_pause = status == 429 or wait_s > 0
+        failure = Failure(
+            event.source,
+            event.identity,
+            attempt,
+            status,
+            asks_for_pause,
+            call.was_up,
+            call.started_s,
+        )
+        verdict = blame.failed(failure, now_s)
+        if verdict.is_general:
+            call.pace.slow_down(call.slowdowns, now_s, wait_s, is_repeat=attempt > 1)
+        self._note_unavailable(call, reason, was_down=was_down)
+        if verdict.counts:
+            return _failed_attempt(self._last_error, wait_s)
+        delay_s = max(verdict.delay_s * (1 - self._env.random.random() / 5), wait_s)
         return Settlement("nack", math.ceil(delay_s * 1000), self._last_error, counts=False)
 
+    def _note_unavailable(self, call: _Call, reason: str, *, was_down: bool) -> None:
+        if call.pace.blame.is_down and not was_down:
+            logger.warning("the endpoint of webhook %s is down: %s", self._name, reason)
+        self.calls["unavailable"] += 1
+        self._note_failure(reason)
+
     async def _gone(self, call: _Call, reason: str) -> Settlement:
-        """Pause the group, and keep the event for when it is resumed."""
-        self._slow_down(call, reason, _GONE_RETRY_S, is_repeat=False)
+        """Pause the group, and keep the event for when it is resumed. Its next 410 is a rejection."""
+        self._not_sent(call, reason, _GONE_RETRY_S)
         if call.pace is self._pace and not self.target.paused and not self._is_pausing:
             self._is_pausing = True
             try:
@@ -227,10 +310,28 @@ class Sender:
                 logger.warning("webhook %s is paused: %s", self._name, GONE_REASON)
             except ChronosError as error:
                 logger.warning("cannot pause webhook %s after %s: %s", self._name, reason, error)
+                return Settlement("nack", 0, reason, counts=False)
             finally:
                 self._is_pausing = False
+        self._gone_events[call.event.identity] = None
+        if len(self._gone_events) > _GONE_MAX:
+            del self._gone_events[next(iter(self._gone_events))]
         return Settlement("nack", 0, reason, counts=False)
+
+    def _note_failure(self, reason: str) -> None:
+        self._failed_in_a_row += 1
+        self._note_error(reason)
 
     def _note_error(self, reason: str) -> None:
         self._last_error = reason[:MAX_REASON_CHARS]
         self._last_failure_ms = self._env.clock.now_ms()
+
+
+def _put_off(delay_s: float, reason: str) -> Settlement:
+    """Return the nack of an event that was not sent. Whole seconds let such nacks share requests."""
+    return Settlement("nack", math.ceil(delay_s) * 1000, reason, counts=False)
+
+
+def _failed_attempt(reason: str, retry_after_s: float) -> Settlement:
+    """Return the nack that retries after the group's backoff, or later if the endpoint asks."""
+    return Settlement("nack", math.ceil(retry_after_s * 1000) or None, reason, at_least=True)

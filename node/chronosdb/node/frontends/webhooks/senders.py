@@ -11,7 +11,8 @@ import trio
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.webhooks.targets import Key, Target
 from chronosdb.node.frontends.webhooks.capacity import CALLS_MAX, CallMemory, concurrency_max
-from chronosdb.node.frontends.webhooks.connections import Dialer
+from chronosdb.node.frontends.webhooks.dialer import Dialer
+from chronosdb.node.frontends.webhooks.request import Headers
 from chronosdb.node.frontends.webhooks.sender import Sender
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.runtime.environment import Environment
@@ -26,11 +27,13 @@ _RESTART_S: Final = 1.0
 class Senders:
     """Starts, updates and stops senders as the metadata changes."""
 
-    def __init__(self, service: Service, env: Environment, tls: ssl.SSLContext | None) -> None:
+    def __init__(
+        self, service: Service, env: Environment, tls: ssl.SSLContext | None, proxy_headers: Headers
+    ) -> None:
         self._service = service
         self._targets = service.webhook_targets
         self._targets.sender_status = self._status
-        self._dialer = Dialer(env.network, self._targets.destinations, tls)
+        self._dialer = Dialer(env.network, self._targets.destinations, tls, proxy_headers)
         self._env = env
         self._memory = CallMemory()
         self._concurrency_max = CALLS_MAX

@@ -8,7 +8,7 @@ from typing import Annotated, Final
 from msgspec import Meta
 from msgspec.structs import asdict
 
-from chronosdb.client.arguments import span_ms, webhook_settings
+from chronosdb.client.arguments import span_ms, webhook_credentials, webhook_settings
 from chronosdb.node.api.operations.stateless import PullMode
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -42,18 +42,22 @@ class NewWebhook(_Settings, kw_only=True):
     url: str
     mode: PullMode | None = None
     start: Time = "earliest"
+    headers: dict[str, str] | None = None
+    secret: str | None = None
 
 
 class WebhookChange(_Settings, kw_only=True):
     """The settings to change; the others stay."""
 
     url: str | None = None
+    headers: dict[str, str] | None = None
 
 
 class Rotation(Input):
     """How long requests are also signed with the earlier secrets."""
 
     overlap: Duration = "1d"
+    secret: str | None = None
 
 
 class WebhookFilter(Input):
@@ -68,7 +72,7 @@ class WebhookDeletion(Input):
     keep_group: bool = False
 
 
-class IssuedWebhook(m.Webhook, frozen=True):
+class IssuedWebhook(m.Webhook, frozen=True, kw_only=True):
     """A webhook and its new secret, which cannot be read again."""
 
     secret: str
@@ -86,6 +90,7 @@ async def create_webhook(call: Call, topic: Name, group: Name, body: NewWebhook)
     create = partial(
         call.session.create_webhook,
         settings=body.settings(body.url),
+        credentials=webhook_credentials(body.headers, body.secret),
         mode=body.mode,
         start=group_position("start", body.start, call.now_ms()),
         token=call.random.randbytes(_TOKEN_BYTES),
@@ -102,8 +107,12 @@ async def get_webhook(call: Call, topic: Name, group: Name) -> m.Webhook:
 @routes.patch(_WEBHOOK)
 async def update_webhook(call: Call, topic: Name, group: Name, body: WebhookChange) -> m.Webhook:
     """Change a webhook's URL or settings."""
-    settings = body.settings(body.url)
-    return await call.retry(call.session.update_webhook, topic, group, settings=settings)
+    update = partial(
+        call.session.update_webhook,
+        settings=body.settings(body.url),
+        credentials=webhook_credentials(body.headers),
+    )
+    return await call.retry(update, topic, group)
 
 
 @routes.post(_WEBHOOK + "/rotate")
@@ -111,6 +120,7 @@ async def rotate_webhook(call: Call, topic: Name, group: Name, body: Rotation) -
     """Issue a new secret."""
     rotate = partial(
         call.session.rotate_webhook,
+        credentials=webhook_credentials(secret=body.secret),
         overlap_ms=span_ms("overlap", body.overlap, limits.MAX_DELAY_MS),
         token=call.random.randbytes(_TOKEN_BYTES),
     )

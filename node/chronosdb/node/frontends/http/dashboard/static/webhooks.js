@@ -30,7 +30,14 @@ import {
   withCode,
 } from "./widgets.js";
 
-const TONES = { active: "good", slowed: "warn", paused: "warn", down: "bad", blocked: "bad" };
+const TONES = {
+  active: "good",
+  slowed: "warn",
+  paused: "warn",
+  failing: "bad",
+  down: "bad",
+  blocked: "bad",
+};
 const MODES = [
   ["", "Its group's, or shared"],
   ["shared", "shared: in any order"],
@@ -134,6 +141,7 @@ export async function webhook(params) {
               overlap,
             ],
           ],
+          ...(hook.header_names.length ? [["Headers", mono(hook.header_names.join(", "))]] : []),
           ...(hook.owner ? [["Owner", hook.owner]] : []),
         ]),
       ),
@@ -167,7 +175,31 @@ const settingFields = (hook = {}) => [
       ),
     ),
   ),
+  field(
+    "Headers",
+    h("textarea", {
+      name: "headers",
+      rows: 2,
+      spellcheck: "false",
+      autocomplete: "off",
+      placeholder: hook.header_names?.length ? "unchanged; - removes them" : "name: value",
+    }),
+  ),
 ];
+
+const secretField = () =>
+  field("Secret", input("secret", { type: "password", placeholder: "a new one" }));
+
+/** Parse lines of "name: value". The error does not quote them, because they are secret. */
+function parseHeaders(text) {
+  const lines = text === "-" ? [] : text.split("\n").filter((line) => line.trim());
+  const pairs = lines.map((line) => line.match(/^\s*([^:\s]+)\s*:\s*(.*?)\s*$/)?.slice(1));
+  const headers = pairs.every(Boolean) ? Object.fromEntries(pairs) : {};
+  if (Object.keys(headers).length < lines.length) {
+    throw new Error("Write each header once, as name: value.");
+  }
+  return headers;
+}
 
 /** Return the URL and settings that differ from those of `hook`, as a request's body. */
 function changes(fields, hook = {}) {
@@ -176,6 +208,7 @@ function changes(fields, hook = {}) {
   );
   return Object.fromEntries([
     ...(fields.url === hook.url ? [] : [["url", fields.url]]),
+    ...(fields.headers.trim() ? [["headers", parseHeaders(fields.headers.trim())]] : []),
     ...changed.map((name) => [name.replace(/_ms$/, ""), settingValue(name, fields[name]) ?? 0]),
   ]);
 }
@@ -191,12 +224,13 @@ const create = (topics, chosen) =>
       ),
       settingFields(),
       sideBySide(field("Mode", select({ name: "mode" }, MODES)), startField()),
+      secretField(),
     ],
     async run(fields) {
       const { mode, start } = fields;
-      reveal(
-        await request("POST", routeOf(fields), { mode: mode || null, start, ...changes(fields) }),
-      );
+      const secret = fields.secret.trim() || null;
+      const body = { mode: mode || null, start, secret, ...changes(fields) };
+      reveal(await request("POST", routeOf(fields), body), secret);
     },
   });
 
@@ -216,10 +250,11 @@ const rotate = (hook) =>
     title: `Rotate the secret of ${hook.group}?`,
     verb: "Rotate",
     effect: "During the overlap, calls are signed with both secrets, so the receiver can switch.",
-    fields: field("Overlap", input("overlap_ms", { value: "1d", required: true })),
-    async run({ overlap_ms }) {
-      const overlap = settingValue("overlap_ms", overlap_ms);
-      reveal(await request("POST", `${routeOf(hook)}/rotate`, { overlap }));
+    fields: [field("Overlap", input("overlap_ms", { value: "1d", required: true })), secretField()],
+    async run(fields) {
+      const overlap = settingValue("overlap_ms", fields.overlap_ms);
+      const secret = fields.secret.trim() || null;
+      reveal(await request("POST", `${routeOf(hook)}/rotate`, { overlap, secret }), secret);
     },
   });
 
@@ -244,8 +279,12 @@ const remove = (hook) =>
     },
   });
 
-/** Show a secret. Closing the dialog removes it from the page, and opens the webhook. */
-function reveal({ topic, group, secret }) {
+/** Show a secret unless it was `given`. Closing the dialog removes it, and opens the webhook. */
+function reveal({ topic, group, secret }, given) {
+  if (given) {
+    go("webhook", { topic, group });
+    return;
+  }
   const text = h("pre.secret", {}, secret);
   // Without TLS there is no clipboard, except on localhost.
   const copy = async ({ target }) => {

@@ -1,0 +1,74 @@
+"""Against an endpoint that misbehaves at random, an event is acked only after a 2xx to its own request."""
+
+from contextlib import suppress
+from random import Random
+
+import pytest
+import trio
+
+from chronosdb.client import Event
+from tests.support.soak import soak_after
+from tests.support.webhooks import ADDRESS, URL, hooked, read_request
+
+OK = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\nok"
+ERROR = b"HTTP/1.1 500 No\r\ncontent-length: 0\r\n\r\n"
+CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
+#: Whether each way accepts the event, and its writes. None closes the connection.
+WAYS = [
+    *[(True, [OK]), (False, [ERROR])] * 6,
+    (True, [OK[:9], OK[9:]]),
+    (True, [b"HTTP/1.1 100 Continue\r\n\r\n", OK]),
+    (True, [CHUNKED, b"1\r\n.\r\n", b"0\r\n\r\n"]),
+    (True, [b"HTTP/1.0 200 OK\r\n\r\n", b"text", None]),
+    (True, [OK, None]),
+    (False, [ERROR, b"HTTP/1.1 408 Timeout\r\nconnection: close\r\n\r\n", None]),
+    (False, [b"HTTP/1.1 503 No\r\ncontent-length: %d\r\n\r\n" % len(OK), OK]),
+    (False, [b"HTTP/1.1 20", None]),
+    (False, [None]),
+    (False, []),
+]
+#: After one of these, the node no longer reuses connections. So each run has only one, repeated.
+SURPLUS = [
+    (True, [OK + OK]),
+    (False, [ERROR, OK]),
+    (True, [b"HTTP/1.1 204 No Content\r\ncontent-length: %d\r\n\r\n" % len(OK), OK]),
+    (False, [ERROR + OK]),
+    (True, [OK + OK[:20]]),
+]
+
+
+@pytest.mark.usefixtures("steady")
+@pytest.mark.parametrize("seed", soak_after(5, range(30)))
+async def test_no_event_is_acked_without_a_2xx_to_its_own_request(clock, seed):
+    rng, accepted = Random(seed), set()
+    ways = WAYS + [SURPLUS[seed % len(SURPLUS)]] * 3
+
+    async def serve(stream):
+        async with stream:
+            with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
+                while (request := await read_request(stream)) is not None:
+                    accepts, writes = rng.choice(ways)
+                    if accepts:
+                        accepted.add(dict(request[0].headers)[b"chronos-message-id"].decode())
+                    for data in writes:
+                        if data is None:
+                            return
+                        await stream.send_all(data)
+                        await trio.sleep(0.001)
+
+    async with hooked(clock) as (node, db, net):
+        net.servers[ADDRESS] = serve
+        # The events are apart in time: a stray response that crosses a request cannot be recognized.
+        options = {"timeout": 1, "backoff": 1, "backoff_max": 1, "max_attempts": 1000}
+        await db.webhooks.create("t", "g", URL, **options)
+        events = [
+            Event(payload=b"", message_id=str(n), schedule_ts=node.now_ms + 2000 * n)
+            for n in range(25)
+        ]
+        await db.publish_many("t", events)
+        with trio.fail_after(600):
+            await trio.sleep(50)
+            while (await db.group("t", "g")).lag:  # noqa: ASYNC110 - virtual time
+                await trio.sleep(5)
+        assert accepted == {event.message_id for event in events}
+        assert (await db.webhooks.get("t", "g")).status.delivered == len(events)
