@@ -463,6 +463,11 @@ def test_create_a_fair_group_limit_it_and_withdraw_its_event(page, site):
     site.db.publish("jobs", "", message_id="j")
     page.goto("#/event?topic=jobs&id=j")
     act(page, "Withdraw", "Withdraw 1 event?", "It was withdrawn")
+    site.db.publish("jobs", "", message_id="r")
+    with site.db.consume("jobs", group="tenants", mode="fair") as events:
+        events.receive(30).nack("1h")
+    page.goto("#/event?topic=jobs&id=r")
+    act(page, "Stop retries", "Stop 1 event?", "It was withdrawn")
 
 
 @pytest.mark.soak

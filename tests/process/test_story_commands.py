@@ -39,3 +39,14 @@ async def test_an_operator_finds_a_failure_retries_it_and_withdraws_the_rest(sta
     async with client(node) as db, db.consume(TOPIC, group="g", mode="shared") as events:
         assert (await events.receive(10)).message_id == "a"
         assert (await db.story(TOPIC, "b")).of("g").state == "withdrawn"
+
+
+@pytest.mark.soak
+async def test_an_operator_stops_a_retry(start_node):
+    node = await start_node()
+    async with client(node) as db, db.consume(TOPIC, group="g", mode="shared") as events:
+        await db.publish(TOPIC, b"", message_id="a")
+        await (await anext(events)).nack("1h")
+        stopped = await chronos("pending", "cancel", TOPIC, "a", "--retries", node=node)
+        assert (stopped.code, stopped.out) == (0, "a: partly cancelled\n")
+        assert (await db.story(TOPIC, "a")).of("g").state == "withdrawn"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chronosdb.sched import Cursor, FairQueue, RetryPolicy, fair
+from chronosdb.sched import Cursor, FairQueue, Retry, RetryPolicy, fair
 
 
 def filled(keys: list[bytes | None]) -> FairQueue:
@@ -64,3 +64,39 @@ def test_purging_a_full_look_ahead_makes_room_for_the_next_keys(monkeypatch):
     queue = filled([b"a", b"b"] * 1000)
     queue.ack(0, 1024, 2000)
     assert queue.keys_wanted(0, 2000) == (1024, 2000)
+
+
+def serve(queue: FairQueue, end: int, failing: set[int], count: int) -> list[int]:
+    """Take events one at a time. Those in `failing` are due again at once, and the others acked."""
+    served = []
+    for _ in range(count):
+        [grant] = queue.take(1, 1, end, 0)
+        served.append(grant.start)
+        if grant.start in failing:
+            queue.fail(*grant[:2], 1, grant.attempt, now_ms=0, unit=0, delay_ms=0, counts=False)
+        else:
+            queue.commit(*queue.ack(*grant[:2])[0])
+    return served
+
+
+def test_a_retry_takes_the_turn_of_its_key() -> None:
+    queue = filled([b"a", b"a", b"b", b"b", b"b"])
+    assert serve(queue, 5, {0}, 6) == [0, 2, 0, 3, 0, 4]
+
+
+def test_saved_retries_take_turns_once_their_keys_are_read() -> None:
+    queue = FairQueue(RetryPolicy(), Cursor(0), dict.fromkeys(range(3), Retry(2, 0)))
+    assert not queue.has_work(5, 0)
+    read(queue, [b"a", b"a", b"a", b"b", b"b"])
+    assert serve(queue, 5, set(), 5) == [0, 3, 1, 4, 2]
+
+
+def test_a_queue_that_is_full_of_retries_delivers_them_without_their_keys() -> None:
+    queue = FairQueue(RetryPolicy(max_waiting=2), Cursor(0), dict.fromkeys(range(2), Retry(2, 0)))
+    assert serve(queue, 3, set(), 1) == [0]
+
+
+def test_retries_beyond_the_limit_of_known_keys_share_a_turn(monkeypatch) -> None:
+    monkeypatch.setattr(fair, "OWNERS_MAX", 0)
+    queue = filled([b"a", b"b", b"c", b"c", b"c"])
+    assert sorted(serve(queue, 5, {0, 1}, 9)) == [0, 0, 0, 1, 1, 1, 2, 3, 4]

@@ -68,7 +68,7 @@ from chronosdb.client.results import EraseResult, GroupEvent, PublishResult, Sto
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
-from chronosdb.client.transaction import EffectList, TransactionBlock
+from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
@@ -259,7 +259,8 @@ class Client:
                 naive.
             InvalidArgument: a value exceeds its limit, or the event expires before it is due.
             NotFound: no such topic.
-            Conflict: `message_id` is in use with different content, and `replace` is not set.
+            Conflict: `message_id` is in use with different content, and `replace` is not set; or
+                the event to replace is pending under another key.
         """
         event = new_event(
             payload_of(payload, json),
@@ -428,7 +429,7 @@ class Client:
                 return None
             transaction_id = given or self._ids.token()
             request = m.Transact(0, transaction_id, EffectList.encode([effects]))
-            return await self._cluster.call(request)
+            return warn_of_dropped(await self._cluster.call(request))
 
         return TransactionBlock(self._seams, commit)
 
@@ -493,23 +494,33 @@ class Client:
         return await count_pending(self._cluster, selection, partitions)
 
     async def cancel(
-        self, topic: str, message_id: MessageId, *, key: Key | None = None, queued: bool = False
+        self,
+        topic: str,
+        message_id: MessageId,
+        *,
+        key: Key | None = None,
+        queued: bool = False,
+        retries: bool = False,
     ) -> ChangeResult:
         """Cancel a pending event so that it never fires.
 
         The result's `outcome` is final: "cancelled" (also if it was cancelled earlier),
         "already_fired" or "not_found". Pass the `key` the event was published with, if any.
         Without it, an id that was published under several keys is cancelled under all of them.
+        With another key, the event is not found.
 
         With `queued`, an event that has fired is withdrawn from each group that has not started it.
         The outcome is then "cancelled" if no group had, and "partly_cancelled" if some had.
+        `retries` does the same, and also stops a retry that waits. The event has then run, so the
+        outcome is "partly_cancelled".
 
         Raises:
             NotFound: no such topic.
             Overloaded: the event was queued before a restart or failover, less than the topic's
                 ack timeout ago. A consumer may still hold it.
         """
-        cancel = partial(Lookup.change, due_ms=None, queued=bool(queued))
+        withdraw = m.WithdrawRetries if retries else m.Withdraw if queued else None
+        cancel = partial(Lookup.change, due_ms=None, withdraw=withdraw)
         return await self._look_up(topic, message_id, key, cancel)
 
     async def reschedule(
@@ -544,17 +555,19 @@ class Client:
         key: Key | None = None,
         dry_run: bool = False,
         queued: bool = False,
+        retries: bool = False,
     ) -> int:
         """Cancel all pending events due in [start, end), and return their number.
 
-        With `queued`, also withdraw and count those that have fired, as `cancel` does.
+        With `queued` or `retries`, also withdraw and count those that have fired, as `cancel` does.
         With `dry_run`, only count them. The count may be too low if a connection is lost during the
         call. Other arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
+        withdraw = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else None
         return await cancel_where(
-            self._cluster, selection, partitions, dry_run=bool(dry_run), queued=bool(queued)
+            self._cluster, selection, partitions, dry_run=bool(dry_run), withdraw=withdraw
         )
 
     async def erase(self, topic: str, *, key: Key, dry_run: bool = False) -> EraseResult:

@@ -56,14 +56,16 @@ class Lookup:
         event = stored_event(event.partition, reply.event)
         return Story(event, reply.position, reply.fired_ms, reply.withdrawn, reply.groups)
 
-    async def change(self, due_ms: int | None, *, queued: bool = False) -> ChangeResult:
-        """Reschedule the matches, or cancel them if `due_ms` is None, even if they are `queued`.
+    async def change(
+        self, due_ms: int | None, withdraw: type[m.Withdraw] | None = None
+    ) -> ChangeResult:
+        """Reschedule the matches, or cancel them if `due_ms` is None, or else `withdraw` them.
 
         The home partition is changed without a lookup, so the usual case takes one request.
         """
-        outcomes = await self._change([self._search.home], due_ms, queued)
+        outcomes = await self._change([self._search.home], due_ms, withdraw)
         if self._partitions > 1:
-            outcomes += await self._change(await self._elsewhere(outcomes[0]), due_ms, queued)
+            outcomes += await self._change(await self._elsewhere(outcomes[0]), due_ms, withdraw)
         return ChangeResult(text_id(self._message_id), min(outcomes, key=OUTCOMES.index))
 
     async def _elsewhere(self, at_home: Outcome) -> list[int]:
@@ -89,13 +91,13 @@ class Lookup:
         return events
 
     async def _change(
-        self, partitions: list[int], due_ms: int | None, queued: bool
+        self, partitions: list[int], due_ms: int | None, withdraw: type[m.Withdraw] | None
     ) -> list[Outcome]:
         topic, name, count = self._topic, self._message_id, self._partitions
         requests = [
-            m.Withdraw(0, topic, one, name, count)
-            if queued
-            else m.Change(0, topic, one, name, due_ms, count)
+            withdraw(0, topic, one, name, count, self._key)
+            if withdraw
+            else m.Change(0, topic, one, name, due_ms, count, self._key)
             for one in partitions
         ]
         return [_outcome(reply) for reply in await self._cluster.call_each(requests)]

@@ -70,10 +70,10 @@ async def cancel_where(
     partitions: int,
     *,
     dry_run: bool,
-    queued: bool = False,
+    withdraw: type[m.WithdrawWhere] | None = None,
 ) -> int:
-    """Cancel the matching pending and `queued` events, and return their number."""
-    total, kind = 0, m.WithdrawWhere if queued else m.CancelWhere
+    """Cancel the matching pending events, `withdraw` the fired ones, and return their number."""
+    total, kind = 0, withdraw or m.CancelWhere
     for index in range(partitions):
         after: Any = None  # Each kind of request has its own cursor.
         while True:

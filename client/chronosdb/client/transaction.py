@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
 from typing import Final, TypeAlias
@@ -30,6 +31,10 @@ from chronosdb.wire.event import (
     check_message_id,
 )
 from chronosdb.wire.json_payload import NO_JSON, payload_of
+from chronosdb.wire.text import text_id
+
+#: It has no NullHandler, so that its warnings reach stderr even if logging is not configured.
+_log: Final = logging.getLogger("chronosdb.transaction")
 
 #: The most that an effect takes in a batch besides its id, key, headers and payload.
 _ROW_BYTES: Final = 32
@@ -40,6 +45,8 @@ class EffectList:
 
     def __init__(self) -> None:
         self.by_topic: dict[str, list[tuple[Verb, Row]]] = {}
+        #: The topics to which it publishes under an id that the application chose.
+        self.with_ids: set[str] = set()
         self.count = self.nbytes = 0
         self.ended = False
 
@@ -58,13 +65,16 @@ class EffectList:
     def encode(lists: Iterable[EffectList]) -> list[m.TopicEffects]:
         """Encode the effects of one or more transactions for a single request."""
         by_topic: dict[str, list[tuple[Verb, Row]]] = {}
+        with_ids: set[str] = set()
         for one in lists:
+            with_ids |= one.with_ids
             for topic, effects in one.by_topic.items():
                 by_topic.setdefault(topic, []).extend(effects)
         encoded = []
         for topic, effects in by_topic.items():
             verbs, rows = zip(*effects, strict=True)
-            encoded.append(m.TopicEffects(topic, bytes(verbs), memoryview(encode_batch(rows))))
+            batch = memoryview(encode_batch(rows))
+            encoded.append(m.TopicEffects(topic, bytes(verbs), batch, topic in with_ids))
         return encoded
 
 
@@ -89,6 +99,7 @@ class Transaction:
         # Not the client's generator, because the blocking client calls this in other threads.
         self._ids = IdGenerator(seams)
         self._add = effects.add
+        self._with_ids = effects.with_ids
 
     def publish(
         self,
@@ -129,6 +140,7 @@ class Transaction:
     def _publish(self, topic: str, event: Event, replace: bool) -> str:
         if replace and event.message_id is None:
             raise InvalidArgument("replace=True needs the message_id of the event to replace")
+        is_named = event.message_id is not None and not replace
         event = deferred(topic, event)
         name = event.message_id or self._ids.take(1)[0]
         due_ms = NOW if event.schedule_ts is None else event.schedule_ts
@@ -136,6 +148,8 @@ class Transaction:
         body = event.key or b"", encode_meta(event.meta), event.payload
         row = Row(name.encode(), due_ms, *body, flags, event.expires_ts)
         self._add(topic, Verb.REPLACE if replace else Verb.PUBLISH, row)
+        if is_named:
+            self._with_ids.add(topic)
         return name
 
     def cancel(self, topic: str, message_id: MessageId, *, key: Key | None = None) -> None:
@@ -194,6 +208,18 @@ class TransactionBlock:
                 await self._abort(error)
         elif (result := await self._commit(self._effects)) is not None:
             transaction.committed_ts, transaction.duplicate = result.committed_ms, result.duplicate
+
+
+def warn_of_dropped(result: m.Committed) -> m.Committed:
+    """Log a warning for each publish that a commit has dropped, and return the result."""
+    for topic, name in result.dropped:
+        _log.warning(
+            "a transaction published %r to %r, which stores nothing, because an event with that id"
+            " has fired or was cancelled within the dedup window; to arm it again, pass replace=True",
+            text_id(name),
+            topic,
+        )
+    return result
 
 
 def _change(message_id: MessageId, key: Key | None, due_ms: int | None) -> Row:

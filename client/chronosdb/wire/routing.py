@@ -43,6 +43,11 @@ def likely_partitions(key: bytes, partitions: int) -> set[int]:
     return {partition_for(key, b"", partitions), (_murmur2(key) & 0x7FFF_FFFF) % partitions}
 
 
+def is_named_by(stored_key: bytes | None, key: bytes | None) -> bool:
+    """Tell whether a request for an event's id may find it. A request with a key needs the same."""
+    return key in {None, stored_key}
+
+
 class IdSearch:
     """Decides which events an id and an optional key refer to. The caller does the I/O.
 
@@ -82,7 +87,7 @@ class IdSearch:
 
     def add(self, partition: int, stored_key: bytes | None) -> None:
         """Note that a partition has an event with the id."""
-        if self._key in {None, stored_key}:
+        if is_named_by(stored_key, self._key):
             self._matches.add(partition)
             self.is_exact |= partition == self.home and self._key == stored_key
 

@@ -1,7 +1,7 @@
 """Delivery in which keys take turns, so that one key's backlog does not delay the others.
 
-Each turn delivers a key's oldest fresh event. Events without a key share one turn. Unlike in a keyed
-group, several events of a key can be leased at once. Due retries go first, as in any group.
+Each turn delivers one of a key's due retries, or else its oldest fresh event. Events without a key share
+one turn. Unlike in a keyed group, several events of a key can be leased at once.
 """
 
 from __future__ import annotations
@@ -11,7 +11,9 @@ from collections import OrderedDict, deque
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
-from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened
+from chronosdb.sched.group import Grant
+from chronosdb.sched.lease import Lease, Stage
+from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened, within
 
 if TYPE_CHECKING:
     from collections.abc import Mapping, Sequence
@@ -19,13 +21,16 @@ if TYPE_CHECKING:
     from chronosdb.sched.cursor import Cursor
     from chronosdb.sched.lease import Piece
     from chronosdb.sched.retry import RetryPolicy
-    from chronosdb.sched.retry_table import Retry
+    from chronosdb.sched.retry_table import Retry, RetryRows
     from chronosdb.sched.runs import Run
 
 #: The most keys that wait, and the most runs. Consecutive events of one key are a single run.
 KEYS_MAX: Final = 65_536
 RUNS_MAX: Final = 262_144
+#: The most unfinished deliveries whose keys are kept. The retries of others share the keyless turn.
+OWNERS_MAX: Final = 262_144
 _RUN: Final = struct.Struct("qq")
+_POSITION: Final = struct.Struct("q")
 
 
 class FairQueue(LookAheadQueue):
@@ -34,7 +39,7 @@ class FairQueue(LookAheadQueue):
     An event that is acked or purged while it waits stays listed, and is skipped when it comes up.
     """
 
-    __slots__ = ("_runs", "_turns", "_unhandled")
+    __slots__ = ("_must_sort", "_owners", "_retry_turns", "_runs", "_turns", "_unhandled")
 
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
@@ -43,19 +48,86 @@ class FairQueue(LookAheadQueue):
         # The waiting keys in the order of their turns, with their packed runs; b"" is no key.
         self._turns: OrderedDict[bytes, bytearray] = OrderedDict()
         self._runs = 0
-        # Events that had their turn, but were put back unhandled. They go first.
+        # Those of these keys that have due retries, with their packed positions.
+        self._retry_turns: OrderedDict[bytes, bytearray] = OrderedDict()
+        # The keys of the unsettled events that were delivered.
+        self._owners: dict[int, bytes] = {}
+        self._retries.on_due = self._list_retries
+        # Events that had their turn, but were put back unhandled. They go first: in the order of
+        # their turns if they were never sent, and else in position order, which is that of each key.
         self._unhandled: deque[Run] = deque()
+        self._must_sort = False
 
     def keys_wanted(self, first: int, end: int) -> Run | None:
         """Return the next events whose keys are needed, among the stored ones, `[first, end)`."""
         self._next_run()  # Purged events must not keep a full look-ahead from moving on.
         return super().keys_wanted(first, end)
 
+    def take(
+        self,
+        member: int,
+        limit: int,
+        end: int,
+        now_ms: int,
+        *,
+        buffered: bool = False,
+        lease_ms: int = 0,
+    ) -> list[Grant]:
+        """Lease up to `limit` events to a consumer, in the order of their keys' turns."""
+        if not self.has_work(end, now_ms):
+            return []
+        if self._next_run() is None:
+            # The queue is full of retries whose keys are not read, and may not be until some go.
+            return super().take(member, limit, end, now_ms, buffered=buffered, lease_ms=lease_ms)
+        stage = Stage.BUFFERED if buffered else Stage.STARTED
+        first = Lease(member, 1, now_ms + (lease_ms or self.policy.ack_timeout_ms), 0, stage)
+        pieces: list[Piece] = []
+        is_full = self.is_full
+        while limit > 0 and (turn := self._next_turn(is_full)) is not None and turn[1][0] < end:
+            key, (start, stop) = turn
+            if self._retries and (retry := self._retries.due(start)) is not None:
+                self._retries.drop(start, stop)
+                lease = Lease(member, retry.attempt, first.deadline_ms, retry.failures, stage)
+            else:
+                count = limit if key is None or len(self._turns) == 1 else 1
+                stop, lease = min(stop, start + count, end), first
+                self._reserve(start, stop)
+                if key and len(self._owners) < OWNERS_MAX:
+                    self._owners.update(dict.fromkeys(range(start, stop), key))
+            limit -= stop - start
+            self._end_turn(key)
+            if pieces and pieces[-1][1:] == (start, lease):
+                start = pieces.pop()[0]
+            pieces.append((start, stop, lease))
+        for piece in pieces:
+            self._leases.grant(*piece)
+        return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
+
+    def undo_take(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
+        """Cancel the leases of events that were not sent. They keep the order of their turns."""
+        super().undo_take(grants, sent, now_ms)
+        self._must_sort = False
+
+    def has_work(self, end: int, now_ms: int) -> bool:
+        """Tell whether a due retry or a new event is ready to be delivered."""
+        has_retry = bool(self._retries) and self._retries.has_due(end, now_ms)
+        if self._departures or self.is_full:
+            return has_retry and not self._departures
+        return (run := self._next_run()) is not None and run[0] < end
+
+    def commit(self, start: int, stop: int) -> None:
+        """Mark the events numbered `[start, stop)` as finished, once their ack is durable."""
+        super().commit(start, stop)
+        for position in within(self._owners, start, stop):
+            del self._owners[position]
+
     def _room(self) -> int:
         room = min(KEYS_MAX - len(self._turns), RUNS_MAX - self._runs)
         return room if room >= READ_STEP else 0  # Fewer keys are not worth a read.
 
     def _add_run(self, start: int, keys: Sequence[bytes | None]) -> None:
+        if self._retries:
+            self._add_saved_retries(start, keys)
         for key, same in groupby(keys):
             first, start = start, start + len(list(same))
             runs = self._turns.setdefault(shortened(key or b""), bytearray())
@@ -65,20 +137,75 @@ class FairQueue(LookAheadQueue):
                 runs += _RUN.pack(first, start)
                 self._runs += 1
 
+    def _add_saved_retries(self, start: int, keys: Sequence[bytes | None]) -> None:
+        """Learn the keys of the retries that an earlier leader has left."""
+        for position in self._retries.following(start, len(keys))["position"].tolist():
+            if position < start + len(keys):
+                key = shortened(keys[position - start] or b"")
+                if key and len(self._owners) < OWNERS_MAX:
+                    self._owners[position] = key
+                if self._retries.due(position) is not None:
+                    self._list_retry(position)
+
+    def _list_retries(self, rows: RetryRows) -> None:
+        for position in rows["position"][rows["position"] < self._scanned].tolist():
+            self._list_retry(position)
+
+    def _list_retry(self, position: int) -> None:
+        key = self._owners.get(position, b"")
+        self._turns.setdefault(key, bytearray())
+        self._retry_turns.setdefault(key, bytearray()).extend(_POSITION.pack(position))
+
     def _next_run(self) -> Run | None:
-        """Return the fresh events that have the next turn. Drop the others that precede them."""
-        while self._unhandled:
-            if (gap := self._ahead.next_gap(*self._unhandled[0])) is not None:
-                return gap
+        turn = self._next_turn(self.is_full)
+        return turn and turn[1]
+
+    def _next_turn(self, retries_only: bool) -> tuple[bytes | None, Run] | None:
+        """Return the next key, or None for unhandled events, with a retry or a run of fresh ones.
+
+        Drop the entries that precede them.
+        """
+        if self._must_sort:
+            self._unhandled, self._must_sort = deque(sorted(self._unhandled)), False
+        while self._unhandled and not retries_only:
+            start, stop = self._unhandled[0]
+            if self._retries and self._retries.due(start) is not None:
+                return None, (start, start + 1)
+            if (gap := self._ahead.next_gap(start, stop)) is not None:
+                return None, gap
             self._unhandled.popleft()
-        while self._turns:
-            key = next(iter(self._turns))
-            if (gap := self._oldest(key)) is not None:
-                return gap
+        turns = self._retry_turns if retries_only else self._turns
+        while turns:
+            key = next(iter(turns))
+            run = self._first_retry(key) if retries_only else self._oldest(key)
+            if run is not None:
+                return key, run
+        return None
+
+    def _end_turn(self, key: bytes | None) -> None:
+        """Move a key to the back, unless it has nothing left."""
+        if key is None:
+            self._next_turn(retries_only=False)  # Unlists a retry before it can become due again.
+        elif self._oldest(key) is not None:
+            self._turns.move_to_end(key)
+            if key in self._retry_turns:
+                self._retry_turns.move_to_end(key)
+
+    def _first_retry(self, key: bytes) -> Run | None:
+        """Return a key's first due retry, or unlist the key's retries if it has none."""
+        positions = self._retry_turns[key]
+        while positions:
+            [position] = _POSITION.unpack_from(positions)
+            if self._retries.due(position) is not None:
+                return position, position + 1
+            del positions[: _POSITION.size]
+        del self._retry_turns[key]
         return None
 
     def _oldest(self, key: bytes) -> Run | None:
-        """Return a key's first fresh events, or forget the key if it has none."""
+        """Return a key's first due retry or its first fresh events, or forget it if it has none."""
+        if key in self._retry_turns and (retry := self._first_retry(key)) is not None:
+            return retry
         runs = self._turns[key]
         while runs:
             if (gap := self._ahead.next_gap(*_RUN.unpack_from(runs))) is not None:
@@ -88,25 +215,11 @@ class FairQueue(LookAheadQueue):
         del self._turns[key]
         return None
 
-    def _has_fresh(self, end: int) -> bool:
-        run = self._next_run()
-        return run is not None and run[0] < end
-
-    def _take_fresh(self, limit: int, end: int) -> list[Run]:
-        taken: list[Run] = []
-        while limit > 0 and (run := self._next_run()) is not None and run[0] < end:
-            count = limit if self._unhandled or len(self._turns) == 1 else 1
-            start, stop = run[0], min(run[1], run[0] + count, end)
-            limit -= stop - start
-            self._reserve(start, stop)
-            if not self._unhandled and self._oldest(key := next(iter(self._turns))) is not None:
-                self._turns.move_to_end(key)
-            if taken and taken[-1][1] == start:
-                start = taken.pop()[0]
-            taken.append((start, stop))
-        return taken
-
     def _put_back(self, piece: Piece, now_ms: int) -> None:
         super()._put_back(piece, now_ms)
-        if piece[2].attempt == 1:
-            self._unhandled.appendleft((piece[0], piece[1]))
+        start, stop, lease = piece
+        self._must_sort = True
+        if lease.attempt == 1:
+            self._unhandled.appendleft((start, stop))
+        elif self._retries.has_due(stop, now_ms):
+            self._unhandled.extendleft((at, at + 1) for at in reversed(range(start, stop)))

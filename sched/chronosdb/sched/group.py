@@ -191,6 +191,12 @@ class GroupQueue:
         """Return the events numbered `[start, stop)` that wait for their first delivery."""
         return self._ahead.gaps(max(start, self._fresh), stop)
 
+    def waiting(self, start: int, stop: int) -> RunSet:
+        """Return the events numbered `[start, stop)` that wait for any attempt."""
+        runs, retries = RunSet(self.untouched(start, stop)), self.next_retries(start, stop - start)
+        runs.add_many(retries["position"][retries["position"] < stop])
+        return runs
+
     def leases(self, start: int, stop: int) -> list[Piece]:
         """Return the leases on the events numbered `[start, stop)`."""
         return self._leases.overlaps(start, stop)

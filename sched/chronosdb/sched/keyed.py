@@ -11,11 +11,11 @@ import struct
 from typing import TYPE_CHECKING, Final
 
 from chronosdb.sched.group import Failure
-from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened
+from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened, within
 from chronosdb.sched.runs import RunSet
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Mapping, Sequence
+    from collections.abc import Mapping, Sequence
 
     from chronosdb.sched.cursor import Cursor
     from chronosdb.sched.lease import Piece
@@ -32,7 +32,7 @@ _POSITION: Final = struct.Struct("q")
 class KeyedQueue(LookAheadQueue):
     """A queue that withholds each event until the earlier events of its key are settled."""
 
-    __slots__ = ("_behind", "_blocked", "_duplicates", "_heads", "_ready")
+    __slots__ = ("_behind", "_blocked", "_duplicates", "_expiries", "_heads", "_ready")
 
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
@@ -48,6 +48,8 @@ class KeyedQueue(LookAheadQueue):
         self._ready = RunSet()
         # Positions that one member acked late while another still holds a lease on them.
         self._duplicates: set[int] = set()
+        # When unsettled events expire. Their retries come up then at the latest, to free their keys.
+        self._expiries: dict[int, int] = {}
 
     @property
     def is_paused(self) -> bool:
@@ -58,6 +60,13 @@ class KeyedQueue(LookAheadQueue):
         """Return the next events whose keys are needed; none while many events are ready."""
         return None if len(self._ready) >= READ_STEP else super().keys_wanted(first, end)
 
+    def add_expiries(self, expiries: Mapping[int, int]) -> None:
+        """Record when some of the events that `add_keys` was just given expire."""
+        for position, expires_ms in expiries.items():
+            if not self._cursor.is_settled(position):
+                self._expiries[position] = expires_ms
+                self._retries.hasten(position, expires_ms)
+
     def ack(self, start: int, stop: int, end: int = 0, member: int | None = None) -> list[Run]:
         """Record an ack. If it comes from the consumer `member`, others keep their leases.
 
@@ -65,7 +74,7 @@ class KeyedQueue(LookAheadQueue):
         because it could otherwise be handled after the key's next event.
         """
         leases = self._leases.overlaps(start, stop)
-        for position in _within(self._duplicates, start, stop):
+        for position in within(self._duplicates, start, stop):
             [piece] = self._leases.settle(position, position + 1)
             if piece[2].member == member or member is None:
                 self._end_duplicate(piece)
@@ -80,7 +89,9 @@ class KeyedQueue(LookAheadQueue):
     def commit(self, start: int, stop: int) -> None:
         """Mark the events numbered `[start, stop)` as finished, and unblock their keys."""
         super().commit(start, stop)
-        for position in _within(self._heads, start, stop):
+        for position in within(self._expiries, start, stop) if self._expiries else ():
+            del self._expiries[position]
+        for position in within(self._heads, start, stop):
             if position not in self._duplicates:
                 self._advance(position)
 
@@ -156,6 +167,7 @@ class KeyedQueue(LookAheadQueue):
     def _take_back(self, piece: Piece, now_ms: int) -> None:
         if not self._end_duplicate(piece):
             super()._take_back(piece, now_ms)
+            self._retry_by_expiry(piece)
 
     def _failed(
         self,
@@ -168,11 +180,10 @@ class KeyedQueue(LookAheadQueue):
     ) -> list[Failure]:
         if self._end_duplicate(piece):
             return []
-        return super()._failed(piece, now_ms, unit, delay_ms, final=final)
+        failures = super()._failed(piece, now_ms, unit, delay_ms, final=final)
+        self._retry_by_expiry(piece)
+        return failures
 
-
-def _within(positions: Collection[int], start: int, stop: int) -> list[int]:
-    """Return the `positions` in `[start, stop)`, iterating over whichever is smaller."""
-    if stop - start <= len(positions):
-        return [position for position in range(start, stop) if position in positions]
-    return [position for position in positions if start <= position < stop]
+    def _retry_by_expiry(self, piece: Piece) -> None:
+        for position in within(self._expiries, *piece[:2]):
+            self._retries.hasten(position, self._expiries[position])

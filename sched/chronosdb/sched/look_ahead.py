@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Final
 from chronosdb.sched.group import GroupQueue
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Collection, Mapping, Sequence
 
     from chronosdb.sched.cursor import Cursor
     from chronosdb.sched.retry import RetryPolicy
@@ -58,6 +58,9 @@ class LookAheadQueue(GroupQueue, ABC):
         for first, last in self._cursor.unsettled(start, self._scanned):
             self._add_run(first, keys[first - start : last - start])
 
+    def add_expiries(self, expiries: Mapping[int, int]) -> None:
+        """Record when some of the events that `add_keys` was just given expire, if that matters."""
+
     @abstractmethod
     def _room(self) -> int:
         """Return how many more keys may be read."""
@@ -70,3 +73,10 @@ class LookAheadQueue(GroupQueue, ABC):
 def shortened(key: bytes) -> bytes:
     """Return a key, or its digest if it is long."""
     return key if len(key) <= _KEY_BYTES else hashlib.blake2b(key, digest_size=_KEY_BYTES).digest()
+
+
+def within(positions: Collection[int], start: int, stop: int) -> list[int]:
+    """Return the `positions` in `[start, stop)`, iterating over whichever is smaller."""
+    if stop - start <= len(positions):
+        return [position for position in range(start, stop) if position in positions]
+    return [position for position in positions if start <= position < stop]

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from chronosdb.sched.retry_table import RetryTable
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping
+    from collections.abc import Callable, Mapping
 
     from chronosdb.sched.retry_table import Retry, RetryRows
 
@@ -19,12 +20,14 @@ class RetryQueue:
     due, even if the clock steps back.
     """
 
-    __slots__ = ("_due", "_waiting")
+    __slots__ = ("_due", "_waiting", "on_due")
 
     def __init__(self, retries: Mapping[int, Retry] | None = None) -> None:
         # Invariant: no position is in both.
         self._waiting = RetryTable(retries)
         self._due = RetryTable()
+        #: Called with the retries that have just been found to be due.
+        self.on_due: Callable[[RetryRows], None] | None = None
 
     def __len__(self) -> int:
         return len(self._waiting) + len(self._due)
@@ -55,6 +58,15 @@ class RetryQueue:
             for position, attempt, *_ in rows.tolist()
         ]
         self._waiting.update(rows.compress(is_waiting))
+
+    def hasten(self, position: int, due_ms: int) -> None:
+        """Make a waiting retry due by `due_ms` at the latest."""
+        if (retry := self._waiting.get(position)) is not None and retry.due_ms > due_ms:
+            self._waiting.put(position, position + 1, replace(retry, due_ms=due_ms))
+
+    def due(self, position: int) -> Retry | None:
+        """Return an event's retry if `has_due` has found it to be due."""
+        return self._due.get(position)
 
     def put(self, position: int, retry: Retry, count: int = 1) -> None:
         """Queue the same retry for `count` consecutive events, which must not be queued yet."""
@@ -91,7 +103,9 @@ class RetryQueue:
         """Tell whether a retry is due for any event with a sequence number below `end`."""
         due_ms = self._waiting.earliest_ms()
         if due_ms is not None and due_ms <= now_ms:
-            self._due.update(self._waiting.pop_due(now_ms))
+            self._due.update(rows := self._waiting.pop_due(now_ms))
+            if self.on_due is not None:
+                self.on_due(rows)
         return self._due.has_below(end)
 
     def next_due_ms(self) -> int | None:

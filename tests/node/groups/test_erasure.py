@@ -6,12 +6,17 @@ from random import Random
 import pytest
 import trio
 
-from chronosdb.client import ChronosError, Conflict, EraseResult, Event, NotFound
+from chronosdb.client import ChronosError, Conflict, EraseResult, Event, LeaseLost, NotFound
 from chronosdb.node.groups import erasure
+from chronosdb.node.groups.withdrawing import Withdrawer
+from chronosdb.node.partition.erasing import blanking
+from chronosdb.node.partition.stored import records
+from chronosdb.raft import FeatureLevel
 from tests.node.backup.support import source
+from tests.node.metadata.test_feature_level import install, roll
 from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT, first_offset
 from tests.node.scrub.support import SCRUB, segments, until
-from tests.support.http_api import everywhere
+from tests.support.http_api import Api, everywhere
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
 
@@ -368,3 +373,78 @@ async def erase_among_crashes(clock, seed):
             await node.kill()
             assert await replayed(db) == {one: payload for one, (_, payload) in live.items()}
             await node.start()
+
+
+async def test_erasing_again_removes_what_an_earlier_version_left(autojump_clock, monkeypatch):
+    async def leave_deliveries(*_):
+        await trio.lowlevel.checkpoint()
+
+    async with filled(autojump_clock) as (node, db):
+        async with db.consume("t", group="g", mode="keyed") as events:
+            await (await anext(events)).nack("1d", error=LookupError(CANARY.decode()))
+        with monkeypatch.context() as older:
+            older.setattr(blanking, "_without_text", lambda _note: None)
+            older.setattr(Withdrawer, "erase", leave_deliveries)
+            await db.erase("t", key="gone")
+            await finished(db)
+        assert holders(node)
+        assert await db.erase("t", key="gone") == EraseResult(0, 0, 0)
+        await finished(db)
+        assert not holders(node)
+        await db.publish("t", b"", message_id="back", key="gone")
+        assert await consumed(db, mode="keyed") == ["kept-now", "back"]
+
+
+async def test_a_running_handler_of_an_erased_event_commits_no_effects(autojump_clock):
+    async with filled(autojump_clock) as (_, db), db.consume("t", group="g") as events:
+        event = await anext(events)
+        await db.erase("t", key="gone")
+        await event.extend(60)
+        with pytest.raises(LeaseLost):
+            async with event.transaction() as tx:
+                tx.publish("t", event.payload, key="gone")
+        assert await replayed(db) == KEPT
+
+
+async def test_an_erasure_keeps_the_other_keys_in_a_saved_tail(autojump_clock):
+    async with cluster(autojump_clock, **SOON) as nodes, nodes.library() as db:
+        await db.create_topic("t")
+        old = nodes[(await nodes.wait_for_leaders()).leaders[0]]
+        await db.publish("t", b"")
+        nodes.hosts.isolate(old.name, list(nodes.nodes))
+        events = [
+            {"key": "gone", "payload": CANARY.decode()},
+            {"key": "kept", "payload": "a rarity"},
+        ]
+        with trio.move_on_after(0.2):
+            await Api(old).post("/topics/t/batch", events=events)
+        await old.kill()
+        nodes.hosts.heal()
+        await db.erase("t", key="gone")
+        await old.start()
+        await finished(db)
+        assert not holders(old)
+        [path] = holders(old, data=b"a rarity")
+        assert ".tail-" in path
+
+
+async def test_before_an_upgrade_is_finalized_only_older_records_are_written(autojump_clock):
+    async with broker(autojump_clock, start=False, finalize_upgrade_after_ms=0, **SOON) as node:
+        install(node, FeatureLevel.V2)
+        await node.start()
+        await roll({"only": node}, "only")
+        async with node.library() as db:
+            await fill(db)
+            async with db.consume("t", group="g") as events:
+                await (await anext(events)).nack("1h", CANARY.decode())
+            async with db.transaction() as tx:
+                tx.publish("t", CANARY, key="gone")
+            with pytest.raises(Conflict, match="stopping retries"):
+                await db.cancel("t", "gone-now", retries=True)
+            await db.erase("t", key="gone")
+            await finished(db)
+        assert not holders(node)
+        logs = [one.state.index.log for one in node.node.mode.partition_manager.open_partitions()]
+        parts = [part for log in logs for part in records.flatten(log.scan())]
+        found = [records.read_erasure(part) for part in parts if part.kind == records.Kind.ERASE]
+        assert [(len(one.failures), one.waiting) for one in found] == [(1, False), (0, False)]

@@ -63,7 +63,7 @@ async def test_a_fair_group_retries_and_can_be_pulled(clock):
         assert [one["message_id"] for one in first] == ["a0", "b0"]
         await api.post(f"{path}/nack", 204, receipts=[first[1]["receipt"]], delay=0)
         rest = (await api.post(f"{path}/pull", limit=9))["events"]
-        assert [one["message_id"] for one in rest] == ["b0", "a1", "a2"]
+        assert [one["message_id"] for one in rest] == ["a1", "b0", "a2"]
 
 
 @pytest.mark.parametrize("mode", ["keyed", "fair"])

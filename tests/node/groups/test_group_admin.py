@@ -10,7 +10,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.client import Client, Conflict, GroupInfo, NotFound
-from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.future import await_callback

@@ -100,7 +100,7 @@ async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(autoj
         [leader] = node.node.mode.partition_manager.open_partitions()
         change = leader.change
 
-        def pause_after(message_id, due_ms, done):
+        def pause_after(message_id, due_ms, done, **_key):
             change(message_id, due_ms, lambda result: (leader.committer.pause(True), done(result)))
 
         leader.change = pause_after
@@ -186,3 +186,29 @@ async def test_withdrawal_over_http(autojump_clock, start):
         assert ids((await api.post(G + "/pull", limit=6, wait=1))["events"]) == ["e0", "e2"]
         await api.delete("/topics/t/events/e0", 409, queued=True)
         assert (await api.get("/topics/t/story", message_id="e1"))["withdrawn"]
+
+
+async def test_stopping_retries_counts_them_in_a_dry_run_and_leaves_running_events(autojump_clock):
+    async with on_one_node(autojump_clock) as db:
+        await queue_up(db, "abc")
+        async with consume(db, mode="shared") as events:
+            await (await anext(events)).nack("1h")
+            running = await anext(events)
+            assert await db.cancel_where("t", dry_run=True, queued=True) == 1
+            assert await db.cancel_where("t", dry_run=True, retries=True) == 2
+            assert await db.cancel_where("t", retries=True) == 2
+            await running.nack(0)
+            assert await drain(events) == "b"
+
+
+async def test_a_due_retry_is_not_stopped_while_its_lease_may_have_been_lost(autojump_clock):
+    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
+        await queue_up(db, "ab")
+        async with consume(db, mode="shared") as events:
+            await (await anext(events)).nack("1h")
+            await (await anext(events)).nack(1)
+        await node.restart()
+        await trio.sleep(2)
+        assert (await db.cancel("t", "a", retries=True)).outcome == "partly_cancelled"
+        with pytest.raises(Overloaded, match="before a restart"):
+            await db.cancel("t", "b", retries=True)

@@ -5,7 +5,7 @@ from array import array
 import pytest
 import trio
 
-from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.wal import Draft, Journal, Log, LogFailed, LogOptions

@@ -1,8 +1,10 @@
 """A compacted topic keeps the last fired event of each key, at its position, for every reader."""
 
 from contextlib import asynccontextmanager
+from itertools import pairwise
 from random import Random
 
+import numpy as np
 import pytest
 import trio
 
@@ -338,3 +340,24 @@ async def test_a_log_that_grows_fast_is_compacted_before_its_next_check(clock, m
             await update(db, seed=seed)
             await trio.sleep(0.5)
         assert state(node).index.log.start_offset >= 300
+
+
+@HOW
+async def test_later_passes_do_not_restart_a_tombstones_time(autojump_clock, how):
+    async with compacted(autojump_clock, tombstone_ms="150s") as (node, db, _):
+        await db.publish("t", b"", key="deleted")
+        seen = []
+        for seed in range(8):
+            await update(db, seed=seed)
+            await trio.sleep(PASS_S)
+            seen.append(any(row[2] == b"deleted" for row in await rows(db)))
+            await reopen(node, how)
+        assert (seen[:6], seen[-1]) == ([True] * 6, False)
+
+
+def test_thinning_the_times_of_tombstones_never_makes_one_older():
+    met = [(stop, 1000 * stop) for stop in range(1, 200)]
+    thinned = compaction._thinned(met, np.arange(199))
+    assert len(thinned) == compaction._DATES_MAX
+    assert {met[0], met[-1]} <= {*thinned} <= {*met}
+    assert max(b[1] - a[1] for a, b in pairwise(thinned)) <= 6000

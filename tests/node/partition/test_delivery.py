@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
-from chronosdb.node.partition import dispatcher
-from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering import sender
+from chronosdb.node.partition.delivering.sender import Sender
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound
 from tests.support.in_process import START_MS, topic_broker
@@ -172,14 +172,14 @@ async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(clock):
 
 async def test_a_long_backlog_is_sent_in_turns(clock, monkeypatch):
     sent: list[int] = []
-    deliver = Dispatcher._deliver
+    deliver = Sender.send
 
-    def counting(self: Dispatcher, group: Any, now_ms: int) -> None:
+    def counting(self: Sender, group: Any, now_ms: int) -> None:
         before = group.queue.leased
         deliver(self, group, now_ms)
         sent.append(group.queue.leased - before)
 
-    monkeypatch.setattr(Dispatcher, "_deliver", counting)
+    monkeypatch.setattr(Sender, "send", counting)
     async with topic_broker(clock) as (_, client):
         for batch in range(10):
             await client.publish(*[event(f"{batch}-{i}") for i in range(1000)])
@@ -205,8 +205,8 @@ async def test_expired_events_of_a_scattered_backlog_are_skipped(clock, payload)
 
 
 async def test_groups_with_a_backlog_take_turns(clock, monkeypatch):
-    monkeypatch.setattr(dispatcher, "_TURN", 100)
-    monkeypatch.setattr(dispatcher, "_SOLE_STEP", 100)
+    monkeypatch.setattr(sender, "_TURN", 100)
+    monkeypatch.setattr(sender, "_SOLE_STEP", 100)
     async with topic_broker(clock, record_cache_bytes=0) as (node, client):
         for batch in range(2):
             await client.publish(*(event(f"{batch}-{i}", START_MS + 1000 + i) for i in range(200)))

@@ -4,9 +4,8 @@ import pytest
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.monitoring.readings import read_topics
-from chronosdb.node.partition import dispatcher
-from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
-from chronosdb.node.partition.dispatcher import DeadLetter
+from chronosdb.node.partition.delivering import group
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter, DeadLetterQueue
 from chronosdb.wire import partition_for
 from tests.node.monitoring.test_metrics import samples
 from tests.node.partition.support import restart_and_wait
@@ -95,7 +94,7 @@ async def test_a_stalled_target_delays_no_other_and_loses_nothing(clock):
 
 @pytest.mark.parametrize(("count", "nbytes"), [(5, 10**6), (10**6, 1000)], ids=["count", "bytes"])
 async def test_a_group_pauses_until_its_dead_letters_arrive(clock, monkeypatch, count, nbytes):
-    monkeypatch.setattr(dispatcher, "_LETTER_BYTES_MAX", nbytes)
+    monkeypatch.setattr(group, "_LETTER_BYTES_MAX", nbytes)
     async with topic_broker(clock, max_attempts=1, max_waiting_deliveries=count) as (node, client):
         committer, reader = await stall_target(node, client)
         await client.subscribe()

@@ -50,7 +50,7 @@ async def test_a_follower_syncs_rewritten_state_before_deleting_segments(
         for n in range(60):
             await publish(leader, f"{n}", payload=bytes(200))
             await trio.sleep(0.1)
-        leader.dispatcher.purge("g", [(0, 60)], SettleReason.PURGED, lambda _error: None)
+        leader.dispatcher.group("g").purge([(0, 60)], SettleReason.PURGED, lambda _error: None)
         await trio.sleep(0.1)
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         await trio.sleep(2)

@@ -223,3 +223,14 @@ async def test_worker_handlers_commit_reject_and_time_out(autojump_clock):  # no
         attempts = {one.payload: one.attempts for one in await letters(db, "t")}
         assert attempts == {b"bad": 1, b"slow": 2, b"gives up": 2}
         nursery.cancel_scope.cancel()
+
+
+async def test_a_publish_after_the_cancel_of_its_id_is_reported(autojump_clock, caplog):
+    async with stage(autojump_clock, out={"partitions": 3}) as (_, db, _):
+        await db.publish("out", "x", message_id="timer", after=60)
+        for _ in range(2):
+            async with db.transaction(id="again") as tx:
+                tx.cancel("out", "timer")
+                tx.publish("out", "x", message_id="timer", after=60)
+        [warning] = [one for one in caplog.records if one.name == "chronosdb.transaction"]
+        assert "'timer' to 'out', which stores nothing" in warning.getMessage()

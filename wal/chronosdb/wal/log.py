@@ -77,7 +77,7 @@ class Log(ReadableLog):
         self.on_discard: Callable[[], None] = lambda: None
         """Called before a truncation or reset, when the files hold all records durably."""
         self._fail_stop = FailStop(directory)
-        self._log_id = found.headers[-1].log_id
+        self.log_id = found.headers[-1].log_id
         self._index = found.index
         *sealed, last = [header.start for header in found.headers]
         segments = (*(Segment(start, None) for start in sealed), Segment(last, found.index))
@@ -380,7 +380,7 @@ class Log(ReadableLog):
         segment = self._writer()
         self._leave_journal()
         with self._fail_stop.watch():
-            begin_reset(self.disk, self.directory, SegmentHeader(self._log_id, start))
+            begin_reset(self.disk, self.directory, SegmentHeader(self.log_id, start))
         index = SparseIndex(start.lsn, self.options.index_interval_bytes)
         cuts = self._reader.view.cuts + 1
         self._resume_with(segment, View((Segment(start, index),), start, cuts))
@@ -487,7 +487,7 @@ class Log(ReadableLog):
         if hole is None:
             return False
         padding = padding_for_bad_blocks(lsn, lsn + len(raw), hole, context)
-        header = SegmentHeader(self._log_id, context.start)
+        header = SegmentHeader(self.log_id, context.start)
         write = partial(self._overwrite, header, lsn, raw, padding=padding)
         if padding and not corrupt and lsn >= view.segments[-1].start.lsn:
             # The padding could overwrite what another thread appends meanwhile.
@@ -528,7 +528,7 @@ class Log(ReadableLog):
             raise OutOfRange(
                 f"lsn {lsn} is outside the log, which spans {self.start_lsn} to {self.end_lsn}"
             )
-        return SegmentHeader(self._log_id, view.segments[i].start), view.end(i).lsn
+        return SegmentHeader(self.log_id, view.segments[i].start), view.end(i).lsn
 
     def _overwrite(self, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int) -> None:
         with self._fail_stop.watch():
@@ -579,7 +579,7 @@ class Log(ReadableLog):
         self._index = index
         self._reader.set_view(view)
         with self._fail_stop.watch():
-            finish_reset(self.disk, self.directory, self._log_id)
+            finish_reset(self.disk, self.directory, self.log_id)
         self._start_writing()
         self._reader.close_files()
 
@@ -658,7 +658,7 @@ class Log(ReadableLog):
         """
         self._seal(sealed)
         start = self._reader.tail
-        create_segment(self.disk, self.directory, SegmentHeader(self._log_id, start))
+        create_segment(self.disk, self.directory, SegmentHeader(self.log_id, start))
         self._index = SparseIndex(start.lsn, self.options.index_interval_bytes)
         self._reader.add_segment(Segment(start, self._index))
         self._segment = self._open_segment(start.lsn)

@@ -109,6 +109,7 @@ def count(app: App, topic: str, start_ms: int | None, end_ms: int | None, key: s
 @click.option(
     "--queued", is_flag=True, help="Also withdraw due events that no handler has started."
 )
+@click.option("--retries", is_flag=True, help="Like --queued, and also stop retries that wait.")
 @yes_option
 @pass_app
 def cancel(
@@ -122,6 +123,7 @@ def cancel(
     everything: bool,
     dry_run: bool,
     queued: bool,
+    retries: bool,
     yes: bool,
 ) -> None:
     """Cancel pending events of TOPIC.
@@ -131,14 +133,22 @@ def cancel(
 
     With --queued, a due event is withdrawn from each group that has not started it. If another
     group has, the outcome is "partly cancelled", and the exit code is that of a conflict.
+    With --retries, an event whose retry was stopped is "partly cancelled" too, because it has run,
+    but the command succeeds.
     """
+    reach: dict[str, Any] = {"queued": queued, "retries": retries}
     if message_id is not None:
         if start_ms is not None or end_ms is not None or everything or dry_run:
             raise click.UsageError(
                 "An ID cannot be combined with --start, --end, --all or --dry-run."
             )
-        result = app.run(lambda db: db.cancel(topic, message_id, key=_key(key), queued=queued))
-        _report(app, topic, result, action="cancelled")
+        result = app.run(lambda db: db.cancel(topic, message_id, key=_key(key), **reach))
+        _report(
+            app,
+            topic,
+            result,
+            wanted={"cancelled", "partly_cancelled"} if retries else {"cancelled"},
+        )
         return
     if start_ms is None and end_ms is None and key is None and not everything:
         raise click.UsageError("No events selected: pass an ID, --start, --end, --key or --all.")
@@ -146,14 +156,17 @@ def cancel(
     if not (yes or dry_run) and sys.stdin.isatty() and sys.stderr.isatty():
         found = app.run(
             lambda db: (
-                db.cancel_where(topic, **where, dry_run=True, queued=True)
-                if queued
+                db.cancel_where(topic, **where, dry_run=True, **reach)
+                if queued or retries
                 else db.count_pending(topic, **where)
             )
         )
-        events = counted(found, "pending or queued event" if queued else "pending event")
+        kinds = "pending or queued" if queued else "pending"
+        events = counted(
+            found, "pending, queued or retrying event" if retries else f"{kinds} event"
+        )
         confirm(f'Cancel {events} of topic "{topic}"?', yes=found <= 1)
-    number = app.run(lambda db: db.cancel_where(topic, **where, dry_run=dry_run, queued=queued))
+    number = app.run(lambda db: db.cancel_where(topic, **where, dry_run=dry_run, **reach))
     if app.json:
         app.output.json({"topic": topic, "cancelled": number, "dry_run": dry_run})
     else:
@@ -198,7 +211,7 @@ def move(
     result = app.run(
         lambda db: db.reschedule(topic, message_id, at=at_ms, after=after, key=_key(key))
     )
-    _report(app, topic, result, action="rescheduled")
+    _report(app, topic, result, wanted={"rescheduled"})
 
 
 def _show(app: App, topic: str, event: StoredEvent) -> None:
@@ -210,8 +223,8 @@ def _show(app: App, topic: str, event: StoredEvent) -> None:
     app.output.text([f"{format_time(event.schedule_ts)}  {event.message_id}{key}  {payload}"])
 
 
-def _report(app: App, topic: str, result: ChangeResult, *, action: str) -> None:
-    """Print the outcome of a cancel or reschedule; exit nonzero if it is not the one requested."""
+def _report(app: App, topic: str, result: ChangeResult, *, wanted: set[str]) -> None:
+    """Print the outcome of a cancel or reschedule; exit nonzero if it is not a `wanted` one."""
     details: dict[str, Any] = {
         "topic": topic,
         "message_id": result.message_id,
@@ -223,7 +236,7 @@ def _report(app: App, topic: str, result: ChangeResult, *, action: str) -> None:
         raise Failure(f'topic "{topic}" has no event "{result.message_id}"', Exit.NOT_FOUND)
     else:
         app.output.text([f"{result.message_id}: {result.outcome.replace('_', ' ')}"])
-    if result.outcome != action:
+    if result.outcome not in wanted:
         raise click.exceptions.Exit(
             Exit.NOT_FOUND if result.outcome == "not_found" else Exit.CONFLICT
         )

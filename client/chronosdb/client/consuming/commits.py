@@ -22,7 +22,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
-from chronosdb.client.transaction import EffectList
+from chronosdb.client.transaction import EffectList, warn_of_dropped
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     AuthError,
@@ -154,7 +154,7 @@ class CommitSender:
                     raise _Refused from None
                 raise
 
-        return await self.membership.retry(attempt)
+        return warn_of_dropped(await self.membership.retry(attempt))
 
 
 def _leases(slices: Sequence[Slice]) -> memoryview:

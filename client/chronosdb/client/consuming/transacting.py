@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Final
 
 from chronosdb.client.consuming.chunk import Slice
 from chronosdb.client.consuming.commits import CommitSender
@@ -17,12 +15,7 @@ from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.transaction import EffectList, TransactionBlock
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import Verb
 from chronosdb.wire.errors import ChronosError, InvalidArgument, LeaseLost
-from chronosdb.wire.text import text_id
-
-#: It has no NullHandler, so that its warnings reach stderr even if logging is not configured.
-_log: Final = logging.getLogger("chronosdb.transaction")
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +59,6 @@ class Transactor:
                     await abort(error)
                 raise
             self._settle(slices)
-            _warn_of_own_ids(self.sender.options.topic, slices, effects)
             return result
 
         return TransactionBlock(self.seams, commit, abort)
@@ -79,23 +71,6 @@ class Transactor:
     def _settle(self, slices: Sequence[Slice]) -> None:
         self.inbox.settle(slices)
         self.sender.membership.return_credits()
-
-
-def _warn_of_own_ids(topic: str, slices: Sequence[Slice], effects: EffectList) -> None:
-    """Warn of a publish that is likely a duplicate of the event which its transaction acks."""
-    if not (own := effects.by_topic.get(topic)):
-        return
-    verbs = {(row.message_id, row.key): verb for verb, row in own if verb <= Verb.REPLACE}
-    for chunk, start, stop in slices:
-        for index in range(start, stop):
-            name = chunk.batch.message_id(index)
-            if verbs.get((name, chunk.batch.key(index) or b"")) is Verb.PUBLISH:
-                _log.warning(
-                    "a transaction published %r to %r while acking the event with that id, which"
-                    " stores nothing within the dedup window; to arm it again, pass replace=True",
-                    text_id(name),
-                    topic,
-                )
 
 
 async def _fail(settler: Settler, slices: Sequence[Slice], error: Exception) -> None:

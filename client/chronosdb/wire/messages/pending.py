@@ -71,11 +71,15 @@ class Changed(Answer, frozen=True, array_like=True, tag=29):
 
 
 class Change(PartitionRequest[Changed], frozen=True, array_like=True, tag=28):
-    """Reschedule an event to `due_ms` (NOW for immediately), or cancel it if None."""
+    """Reschedule an event to `due_ms` (NOW for immediately), or cancel it if None.
+
+    With `key`, an event that has another key or none is not found.
+    """
 
     message_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
     due_ms: Millis | None
     partitions: ChosenOf = 0
+    key: Key | None = None
 
 
 class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):

@@ -161,6 +161,14 @@ class Withdraw(PartitionRequest[Changed], frozen=True, array_like=True, tag=336)
 
     message_id: RawId
     partitions: ChosenOf = 0
+    key: Key | None = None
+
+
+class WithdrawRetries(Withdraw, frozen=True, array_like=True, tag=343):
+    """Do what `Withdraw` does, and also stop the event's waiting retries."""
+
+    level = 3
+    feature = "stopping retries"
 
 
 class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
@@ -182,3 +190,10 @@ class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=Tr
     after: WithdrawPlace | None
     limit: PageRows
     dry_run: bool
+
+
+class WithdrawRetriesWhere(WithdrawWhere, frozen=True, array_like=True, tag=344):
+    """Do what `WithdrawWhere` does, and also stop the waiting retries of the matching events."""
+
+    level = 3
+    feature = "stopping retries"

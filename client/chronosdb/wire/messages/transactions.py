@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Annotated, TypeAlias
+from typing import Annotated, Final, TypeAlias
 
-from msgspec import Meta, Struct
+from msgspec import Meta, Struct, field
 
 from chronosdb.wire.limits import (
     MAX_MESSAGE_ID_BYTES,
@@ -16,21 +16,31 @@ from chronosdb.wire.messages.events import RequestToken
 
 
 class TopicEffects(Struct, frozen=True, array_like=True):
-    """A transaction's effects on one topic; see `chronosdb.wire.effects.Effects`."""
+    """A transaction's effects on one topic; see `chronosdb.wire.effects.Effects`.
+
+    `has_ids` says that the application chose the id of a publish, which may therefore be dropped.
+    """
 
     topic: Name
     verbs: Annotated[bytes, Meta(min_length=1, max_length=MAX_TRANSACTION_EFFECTS)]
     batch: memoryview
+    has_ids: bool = False
 
+
+MAX_LISTED_DROPS: Final = 32
 
 AllEffects: TypeAlias = Annotated[list[TopicEffects], Meta(max_length=MAX_TRANSACTION_TOPICS)]
 
 
 class Committed(Answer, frozen=True, array_like=True, tag=143):
-    """Confirmation that a transaction is durable. A `duplicate` was committed by an earlier request."""
+    """Confirmation that a transaction is durable. A `duplicate` was committed by an earlier request.
+
+    `dropped` has the topic and id of the first publishes that repeat an event which has ended.
+    """
 
     committed_ms: Millis
     duplicate: bool
+    dropped: list[tuple[str, bytes]] = field(default_factory=list)
 
 
 class Commit(Request[Committed], frozen=True, array_like=True, tag=141):

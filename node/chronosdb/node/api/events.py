@@ -42,14 +42,12 @@ class PublishResult:
 def serve(router: Router) -> None:
     """Register the handlers that publish and look up events."""
     router.serve(ForwardPublish, _publish)
-    router.serve(m.Replace, _publish)
     router.serve(m.Get, get)
 
 
-async def _publish(partition: Partition, request: ForwardPublish | m.Replace) -> m.Published:
-    token = request.token if isinstance(request, m.Replace) else b""
+async def _publish(partition: Partition, request: ForwardPublish) -> m.Published:
     placement: Placement = await await_callback_in_time(
-        partial(partition.publish, EventBatch(request.batch), acks=request.acks, token=token)
+        partial(partition.publish, EventBatch(request.batch), acks=request.acks)
     )
     return encode_placement(placement)
 

@@ -1,8 +1,8 @@
-"""Finds the partitions that must apply each effect of a transaction.
+"""Finds the events that effects refer to, in whichever partitions they are.
 
-Effects are relayed after the commit, and a partition applies one by id alone. The search of
+Effects are relayed after the commit, and a partition sees only its own events. The search of
 `chronosdb.wire.routing.IdSearch` therefore runs before the commit, for all effects at once: one
-request to each leader for the home partitions, and one more if an event with a key is not there.
+request to each leader for the home partitions, and one more if an event is not there.
 
 A commit does not depend on its targets. If a leader does not answer in time, the effect goes to
 the partitions that are safe to change without comparing keys.
@@ -15,7 +15,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import trio
@@ -28,7 +28,7 @@ from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import EventsFound, FindEvents
 from chronosdb.raft import TopicInfo
-from chronosdb.wire import EventBatch, partition_for
+from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire.effects import Effects, Verb
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.routing import IdSearch
@@ -38,10 +38,24 @@ logger = logging.getLogger(__name__)
 _WARN_S: Final = 60.0
 
 
+class _Found(NamedTuple):
+    """The result of a search for some rows of a batch."""
+
+    #: The row and the partition of each event that has the row's id and key.
+    places: list[tuple[int, int]]
+    #: The rows whose event has ended, and would make a publish of the row store nothing.
+    ended: set[int]
+    #: The partitions that did not answer.
+    unknown: list[int]
+
+
 class Locator:
     """Routes effects, and answers the searches of other nodes."""
 
-    def __init__(self, broker: Broker, metadata: Metadata, fanout: Fanout) -> None:
+    def __init__(
+        self, broker: Broker, metadata: Metadata, fanout: Fanout, *, has_kafka: bool
+    ) -> None:
+        self._has_kafka = has_kafka
         self._broker = broker
         self._metadata = metadata
         self._fanout = fanout
@@ -58,17 +72,11 @@ class Locator:
         searches = {i: IdSearch(batch.key(i), ids[i], count) for i in changes}
         at_home, elsewhere = set[int](), defaultdict[int, list[int]](list)
         if searches:
-            homes, silent = {search.home for search in searches.values()}, set[str]()
-            found, _ = await self._find(topic, homes, batch, changes, silent, at_home=True)
-            at_home.update(i for i, _ in found)
-            if missing := [i for i in changes if i not in at_home and batch.key(i) is not None]:
-                found, unknown = await self._find(
-                    topic, range(count), batch, missing, silent, at_home=False
-                )
-                for i, index in found:
-                    elsewhere[i].append(index)
-                if unknown and len(elsewhere) < len(missing):
-                    self._warn(topic, unknown)
+            silent = set[str]()
+            at_home = {i for i, _ in (await self._at_home(topic, batch, changes, silent)).places}
+            missing = [i for i in changes if i not in at_home and batch.key(i) is not None]
+            for i, index in await self._elsewhere(topic, batch, missing, silent):
+                elsewhere[i].append(index)
         routed: defaultdict[int, list[int]] = defaultdict(list)
         for i, message_id in enumerate(ids):
             if i not in searches or i in at_home:
@@ -79,6 +87,57 @@ class Locator:
                 routed[index].append(i)
         return routed
 
+    def may_be_displaced(self, topic: TopicInfo) -> bool:
+        """Tell whether a Kafka producer may have put events outside their home partitions."""
+        return self._has_kafka and topic.partitions > 1
+
+    async def displaced(self, topic: TopicInfo, effects: Effects) -> dict[int, Effects]:
+        """Return, by partition, the cancels of replaced events that are outside their homes."""
+        if not (self.may_be_displaced(topic) and Verb.REPLACE in effects.verbs):
+            return {}
+        batch, silent = effects.batch, set[str]()
+        rows = [i for i, verb in enumerate(effects.verbs) if verb == Verb.REPLACE]
+        at_home = {i for i, _ in (await self._at_home(topic, batch, rows, silent)).places}
+        by_partition = defaultdict[int, list[int]](list)
+        missing = [i for i in rows if i not in at_home]
+        for i, index in await self._elsewhere(topic, batch, missing, silent):
+            by_partition[index].append(i)
+        return {
+            index: Effects(bytes([Verb.CANCEL]) * len(own), _bare(batch, own))
+            for index, own in by_partition.items()
+        }
+
+    async def dropped(self, topic: TopicInfo, effects: Effects) -> list[bytes]:
+        """Return the ids of the publishes that will store nothing, because of an event that ended."""
+        batch, ids = effects.batch, effects.batch.ids()
+        rows = [i for i, verb in enumerate(effects.verbs) if verb == Verb.PUBLISH]
+        found = await self._at_home(topic, batch, rows, set())
+        known, cancelled, dropped = {i for i, _ in found.places}, set[bytes](), []
+        for i, verb in enumerate(effects.verbs):
+            if verb == Verb.CANCEL:
+                cancelled.add(ids[i])
+            elif i in found.ended or (i in known and ids[i] in cancelled):
+                dropped.append(ids[i])
+        if found.unknown:
+            self._warn(
+                topic, found.unknown, "a publish that repeats an ended event is not reported"
+            )
+        return dropped
+
+    async def _at_home(
+        self, topic: TopicInfo, batch: EventBatch, rows: list[int], silent: set[str]
+    ) -> _Found:
+        homes = {partition_for(batch.key(i), batch.message_id(i), topic.partitions) for i in rows}
+        return await self._find(topic, homes, batch, rows, silent, at_home=True)
+
+    async def _elsewhere(
+        self, topic: TopicInfo, batch: EventBatch, rows: list[int], silent: set[str]
+    ) -> list[tuple[int, int]]:
+        found = await self._find(topic, range(topic.partitions), batch, rows, silent, at_home=False)
+        if found.unknown and len(dict(found.places)) < len(rows):
+            self._warn(topic, found.unknown, "a change misses an event that Kafka placed there")
+        return found.places
+
     async def _find(
         self,
         topic: TopicInfo,
@@ -88,19 +147,18 @@ class Locator:
         silent: set[str],
         *,
         at_home: bool,
-    ) -> tuple[list[tuple[int, int]], list[int]]:
-        """Return the (row, partition) of each event found, and the partitions that did not answer.
-
-        `silent` collects the nodes that failed, which are not asked again.
-        """
+    ) -> _Found:
+        """Search some partitions. `silent` collects the nodes that failed, which are not asked again."""
+        if not rows:
+            return _Found([], set(), [])
         router, unknown = self._broker.router, set(partitions)
         by_leader: defaultdict[str, list[int]] = defaultdict(list)
         for index in sorted(unknown):
             with suppress(ChronosError):
                 await self._broker.ensure_open(topic.name, index)
                 by_leader[router.leader(topic.name, index)].append(index)
-        wanted = batch.select(rows).blob
-        found: list[tuple[int, int]] = []
+        wanted = _bare(batch, rows).blob
+        found, ended = list[tuple[int, int]](), set[int]()
 
         async def ask(node: str, led: list[int]) -> None:
             request = FindEvents(topic.name, topic.partitions, led, wanted, at_home)
@@ -113,6 +171,7 @@ class Locator:
                 silent.add(node)
             else:
                 found.extend((rows[row], index) for row, index in response.places)
+                ended.update(rows[row] for row in response.ended)
                 unknown.difference_update(led)
 
         is_upgraded = self._metadata.view.feature_level >= FindEvents.level
@@ -120,7 +179,7 @@ class Locator:
             for node, led in by_leader.items():
                 if node not in silent and (is_upgraded or node == self._fanout.me):
                     nursery.start_soon(ask, node, led)
-        return sorted(found), sorted(unknown)
+        return _Found(sorted(found), ended, sorted(unknown))
 
     async def _serve(self, _peer: str, request: FindEvents) -> EventsFound:
         batch = EventBatch(request.batch)
@@ -128,39 +187,52 @@ class Locator:
         by_home: defaultdict[int, list[int]] = defaultdict(list)
         for i, message_id in enumerate(ids):
             by_home[partition_for(keys[i], message_id, request.partition_count)].append(i)
-        places: list[tuple[int, int]] = []
+        found = EventsFound([], [])
         for index in request.partitions:
             leader = self._broker.partition(request.topic, index, request.partition_count)
-            rows = by_home[index] if request.at_home else range(batch.count)
-            wanted = [ids[i] for i in rows]
-            known = await leader.read(leader.state.dedup.find, wanted) or [None] * len(rows)
-            offsets = {i: at for i, at in zip(rows, known, strict=True) if at is not None}
-            # An id is unique in a partition, so a key that leads there needs no comparison.
-            trusted = [i for i in by_home[index] if i in offsets and keys[i] is not None]
-            for i in trusted:
-                del offsets[i]
-            stored = await _keys_at(leader, list(offsets.values()))
-            same = [i for i, key in zip(offsets, stored, strict=True) if key == keys[i]]
-            places += ((i, index) for i in (trusted + same if request.at_home else same))
+            state, own = leader.state, by_home[index]
+            rows = own if request.at_home else sorted(set(range(batch.count)).difference(own))
+            known = await leader.read(state.dedup.find, [ids[i] for i in rows]) or ()
+            offsets = {
+                i: at
+                for i, at in zip(rows, known, strict=False)
+                if at is not None and state.may_show(at)
+            }
+            stored = await _keys_and_times(leader, list(offsets.values()))
+            for (i, at), (key, due_ms) in zip(offsets.items(), stored, strict=True):
+                if key == keys[i]:
+                    found.places.append((i, index))
+                    is_repeat = state.dedup.is_reserved(at) or due_ms == batch.due[i]
+                    if is_repeat and at not in state.timers.pending:
+                        found.ended.append(i)
             await trio.lowlevel.checkpoint()
-        return EventsFound(places)
+        return found
 
-    def _warn(self, topic: TopicInfo, partitions: Sequence[int]) -> None:
+    def _warn(self, topic: TopicInfo, partitions: Sequence[int], consequence: str) -> None:
         if trio.current_time() >= self._warn_at_s:
             self._warn_at_s = trio.current_time() + _WARN_S
             logger.warning(
-                "cannot search %d partition(s) of topic %s now; a transaction's cancel or"
-                " reschedule misses its event if a Kafka producer placed it there",
+                "cannot search %d partition(s) of topic %s now, so %s",
                 len(partitions),
                 topic.name,
+                consequence,
             )
 
 
-async def _keys_at(partition: Partition, offsets: list[int]) -> list[bytes | None]:
-    keys: list[bytes | None] = []
+def _bare(batch: EventBatch, rows: Iterable[int]) -> EventBatch:
+    """Return the ids, due times and keys of some events."""
+    bare = [Row(batch.message_id(i), batch.due[i], batch.key(i) or b"", b"", b"") for i in rows]
+    return EventBatch(encode_batch(bare))
+
+
+async def _keys_and_times(
+    partition: Partition, offsets: list[int]
+) -> list[tuple[bytes | None, int]]:
+    """Read the key of each event, and the due time that it was published with."""
+    found: list[tuple[bytes | None, int]] = []
 
     def collect(_first: int, page: Page) -> None:
-        keys.extend(map(page.batch.key, range(page.batch.count)))
+        found.extend((page.batch.key(i), page.batch.due[i]) for i in range(page.batch.count))
 
     await partition.events.visit(np.array(offsets, np.int64), collect)
-    return keys
+    return found

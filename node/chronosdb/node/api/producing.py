@@ -93,7 +93,10 @@ async def cancel_elsewhere(
     topic, batch = partition.id.topic, effects.batch
 
     async def is_here(i: int) -> bool:
-        return await partition.read(partition.find, batch.message_id(i)) is not None
+        if (found := await partition.read(partition.find, batch.message_id(i))) is None:
+            return False
+        stored, row, _ = await partition.events.one(found.offset)
+        return stored.batch.key(row) == batch.key(i)
 
     rows = [
         i

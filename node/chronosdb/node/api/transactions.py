@@ -11,20 +11,25 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.api.events import encode_placement
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.router import await_callback_in_time
+from chronosdb.node.broker.router import await_callback_in_time, timeout_error
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.relay_records import entries_of
 from chronosdb.node.partition.writing.limits import Limits
+from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, Transaction
+from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
-from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.runtime.future import Future, await_callback
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import Effects, Verb, check_transaction_size
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_ACK_RUNS
+from chronosdb.wire.messages.transactions import MAX_LISTED_DROPS
 
 #: The longest that a transaction without an input event waits for its effects to become visible.
 _FLUSH_S: Final = 1.0
@@ -40,14 +45,44 @@ class Transactions:
         self._locator = locator
         self._now_ms = now_ms
         broker.router.serve(ForwardTransact, self._transact_here)
+        broker.router.serve(m.Replace, self._replace_here)
 
     async def commit(
         self, leader: Partition, token: bytes, inputs: Inputs, effects: Sequence[m.TopicEffects]
     ) -> m.Committed:
         """Commit effects together with the ack of `inputs`, which are deliveries of `leader`."""
-        transaction = Transaction(token, await self._routed(effects), inputs)
-        result: CommitResult = await await_callback(partial(leader.commit, transaction))
-        return m.Committed(NO_REQUEST, *result)
+        routed, dropped = await self._routed(effects)
+        commit = partial(leader.commit, Transaction(token, routed, inputs))
+        return _committed(await await_callback(commit), dropped)
+
+    def may_be_displaced(self, topic: str) -> bool:
+        """Tell whether a replacement must search all partitions of a topic. Raises NotFound."""
+        return self._locator.may_be_displaced(self._broker.topic(topic))
+
+    async def replace(
+        self,
+        leader: Partition,
+        batch: EventBatch,
+        outcome: PublishOutcome,
+        acks: int | None,
+        token: bytes,
+    ) -> None:
+        """Queue a replacement. Events that are in other partitions are cancelled as its effects."""
+        topic = self._broker.topic(leader.id.topic)
+        effects = Effects(bytes([Verb.REPLACE]) * batch.count, batch)
+        entries = [
+            entry
+            for index, cancels in (await self._locator.displaced(topic, effects)).items()
+            for entry in entries_of(_log(topic, index), cancels, leader.transaction_bytes)
+        ]
+        submit = partial(leader.publish, batch, acks=acks, token=token, elsewhere=entries)
+        if not entries:
+            submit(outcome)
+            return
+        placement: Placement = await await_callback_in_time(submit)
+        with trio.move_on_after(_FLUSH_S):
+            await self._broker.relay.flush(leader, [entry.target for entry in entries])
+        outcome(placement)
 
     async def transact(
         self, user: str, transaction_id: bytes, effects: list[m.TopicEffects]
@@ -59,31 +94,49 @@ class Transactions:
         index = partition_for(None, token, topic.partitions)
         return await self._broker.router.call(ForwardTransact(topic.name, index, token, effects))
 
+    async def _replace_here(self, leader: Partition, request: m.Replace) -> m.Published:
+        done = Future[Placement | ChronosError]()
+        await self.replace(leader, EventBatch(request.batch), done.set, request.acks, request.token)
+        with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
+            if isinstance(placement := await done.get(), ChronosError):
+                raise placement
+            return encode_placement(placement)
+        raise timeout_error()
+
     async def _transact_here(self, leader: Partition, request: ForwardTransact) -> m.Committed:
-        effects = await self._routed(request.effects)
+        effects, dropped = await self._routed(request.effects)
         commit = partial(leader.commit, Transaction(request.token, effects))
         result: CommitResult = await await_callback_in_time(commit)
         if not isinstance(effects, ChronosError):
             with trio.move_on_after(_FLUSH_S):
                 await self._broker.relay.flush(leader, effects)
-        return m.Committed(NO_REQUEST, *result)
+        return _committed(result, dropped)
 
     async def _routed(
         self, effects: Sequence[m.TopicEffects]
-    ) -> dict[m.LogName, Effects] | ChronosError:
-        """Split effects by partition. An error is returned, because a repeated commit ignores it."""
+    ) -> tuple[dict[m.LogName, Effects] | ChronosError, list[tuple[str, bytes]]]:
+        """Split effects by partition, and list the publishes that will be dropped.
+
+        An error is returned, because a repeated commit ignores it.
+        """
         try:
             checked = await self._broker.lookup(partial(self._checked, effects))
         except (NotFound, InvalidArgument) as error:
-            return error
+            return error, []
         routed: dict[m.LogName, Effects] = {}
-        for topic, some in checked:
+        dropped: list[tuple[str, bytes]] = []
+        for sent, (topic, some) in zip(effects, checked, strict=True):
+            if sent.has_ids:
+                dropped += ((topic.name, one) for one in await self._locator.dropped(topic, some))
             if topic.partitions == 1:
-                routed[m.LogName(topic.name, topic.id, 0)] = some
+                routed[_log(topic, 0)] = some
                 continue
             for index, indices in (await self._locator.route(topic, some)).items():
-                routed[m.LogName(topic.name, topic.id, index)] = some.select(indices)
-        return routed
+                routed[_log(topic, index)] = some.select(indices)
+            for index, cancels in (await self._locator.displaced(topic, some)).items():
+                own = routed.get(log := _log(topic, index))
+                routed[log] = cancels if own is None else Effects.joined([own, cancels])
+        return routed, dropped
 
     def _checked(self, all_effects: Sequence[m.TopicEffects]) -> list[tuple[TopicInfo, Effects]]:
         _check_size(all_effects)
@@ -108,6 +161,15 @@ class Transactions:
                 f" would need more than {COPIES_MAX} copies: pass keys, or split the transaction"
             )
         return checked
+
+
+def _log(topic: TopicInfo, index: int) -> m.LogName:
+    return m.LogName(topic.name, topic.id, index)
+
+
+def _committed(result: CommitResult, dropped: list[tuple[str, bytes]]) -> m.Committed:
+    # A repeated commit finds its own events.
+    return m.Committed(NO_REQUEST, *result, [] if result.duplicate else dropped[:MAX_LISTED_DROPS])
 
 
 def decode_leases(raw: memoryview) -> list[tuple[int, int, int]]:

@@ -370,8 +370,11 @@ class Node:
         webhooks = self._webhooks.admin(mode, broker, groups, controls, accounts)
         admin = mode.administration()
         admin.overview.add_check(webhooks.targets.problems)
-        locator = Locator(broker, metadata, fanout)
+        has_kafka = self._config.kafka_listen is not None
+        locator = Locator(broker, metadata, fanout, has_kafka=has_kafka)
         offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
+        stories = Stories(broker, consumers, env.clock)
+        withdrawer = Withdrawer(broker, consumers, stories)
         return Backend(
             broker,
             metadata,
@@ -383,9 +386,9 @@ class Node:
             offsets,
             KafkaTransactions(env, broker, locator, offsets),
             DeadLetters(broker, consumers, metadata),
-            Stories(broker, consumers, env.clock),
-            Withdrawer(broker, consumers),
-            Eraser(broker, fanout),
+            stories,
+            withdrawer,
+            Eraser(broker, fanout, withdrawer),
             Puller(broker, metadata, fanout, env.random, self._output),
             PullServer(broker, consumers, fanout),
             schedules,

@@ -25,8 +25,7 @@ import trio
 from msgspec.structs import asdict
 
 from chronosdb.node.broker.router import Router
-from chronosdb.node.partition.dead_letter_queue import DeadLetterQueue
-from chronosdb.node.partition.dispatcher import DeadLetter
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter, DeadLetterQueue
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.stored.targeted import as_published
@@ -234,7 +233,7 @@ def _log(source: Partition, letter: DeadLetter, name: str) -> None:
 async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row | None]:
     """Build the events to publish to the dead-letter topic, for as many `letters` as fit a batch.
 
-    The result holds None in place of an event that was acked or erased in the meantime.
+    The result holds None in place of an event that was acked, erased or has expired meanwhile.
 
     Raises:
         ChronosError: the first event cannot be read.
@@ -250,9 +249,13 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
         raise errors.from_log_error(error) from None
     events = ((page.batch, i) for page in pages for i in range(page.batch.count))
     found = list(zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False))
-    for (letter, _, offset, _), run in zip(found, runs, strict=False):
-        if not source.state.may_show(offset) and wants(letter):
-            source.dispatcher.purge(letter.group, [run], SettleReason.PURGED, lambda _error: None)
+    for (letter, (batch, i), offset, _), run in zip(found, runs, strict=False):
+        if wants(letter):
+            group, expires_ms = source.dispatcher.group(letter.group), batch.expires(i)
+            if not source.state.may_show(offset):
+                group.skip([run], SettleReason.PURGED)
+            elif expires_ms is not None and expires_ms <= group.host.clock_ms():
+                group.skip([run], SettleReason.EXPIRED)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None
         for letter, event, offset, due_ms in found

@@ -6,7 +6,7 @@ from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 
 from chronosdb.node.broker.counters import NodeCounters
-from chronosdb.node.partition.dispatcher import DeadLetter
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.partition import Partition, options_for, retention_for
 from chronosdb.node.partition.partition_id import PartitionId

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
@@ -70,6 +70,8 @@ class _Lane:
     progress: trio.Event = field(default_factory=trio.Event)
     #: Set when a client waits for this lane, which then does not linger.
     awaited: Signal = field(default_factory=Signal)
+    #: Held from reading entries until their request has ended.
+    sending: trio.Lock = field(default_factory=trio.Lock)
     failing: bool = False
 
     @property
@@ -79,6 +81,12 @@ class _Lane:
     @property
     def is_behind(self) -> bool:
         return bool(self.queue) and self.queue[-1][0] > self.applied
+
+    def unsent(self) -> list[Numbered]:
+        """Return the entries of the next request."""
+        unsent = (one for one in self.queue if one[0] > self.applied)
+        # Probe with one entry: requests that time out pile up at the target.
+        return leading(unsent, 0 if self.failing else self.source.transaction_bytes)
 
 
 class Relay:
@@ -123,6 +131,17 @@ class Relay:
         for target in {entry.target for _, entry in entries}:
             self._topic_of(target)
         return await router.await_callback_in_time(partial(partition.receive, source, entries))
+
+    def sources(self, topics: Container[str]) -> set[Partition]:
+        """Return this node's partitions that hold effects for some topics."""
+        return {source for source, target in self._lanes if target.topic in topics}
+
+    async def wait_for_sent(self, source: Partition, topics: Container[str]) -> None:
+        """Wait for the requests that are carrying a source's effects to some topics."""
+        for lane in list(self._lanes.values()):
+            if lane.source is source and lane.target.topic in topics:
+                async with lane.sending:
+                    pass
 
     def is_relaying(self, topic: str) -> bool:
         """Tell whether this node's partitions of a topic hold effects for other topics."""
@@ -176,16 +195,14 @@ class Relay:
         source, confirm_at_s = lane.source, trio.current_time() + _CONFIRM_S
         while lane.is_behind and trio.current_time() < confirm_at_s and not source.stopping:
             await source.relay_gate.step()
-            unsent = (one for one in lane.queue if one[0] > lane.applied)
-            # Probe with one entry: requests that time out pile up at the target.
-            entries = leading(unsent, 0 if lane.failing else source.transaction_bytes)
             newest, began_s = lane.queue[-1][0], trio.current_time()
             if (topic := await self._resolve(lane.target)) is None:
-                lane.failing = False
+                entries, lane.failing = lane.unsent(), False
                 await _confirm(lane, entries[-1][0], [one for _, one in entries if one.verbs])
                 return
-            async with self._probing.exclusive(lane.target) if lane.failing else nullcontext():
-                lane.applied = await self._send(lane, topic, entries)
+            probing = self._probing.exclusive(lane.target) if lane.failing else nullcontext()
+            async with probing, lane.sending:
+                lane.applied = await self._send(lane, topic, lane.unsent())
             lane.progress.set()
             lane.progress, lane.failing = trio.Event(), False
             if lane.applied >= newest:

@@ -55,8 +55,8 @@ class Retention:
         self._wake.set()
 
     async def _trim(self, trimmer: LogTrimmer, ended: trio.Event) -> None:
-        upgraded = self._broker.feature_level >= FeatureLevel.V2
-        await trimmer.run(self._env.clock.credible_ms(), upgraded=upgraded)
+        level, now_ms = self._broker.feature_level, self._env.clock.credible_ms()
+        await trimmer.run(now_ms, upgraded=level >= FeatureLevel.V2, dated=level >= FeatureLevel.V3)
         ended.set()
 
     def _wait_ms(self, trimmer: LogTrimmer) -> int:

@@ -246,7 +246,7 @@ class Router:
 
 
 async def _change(partition: Partition, request: m.Change) -> m.Changed:
-    submit = partial(partition.change, request.message_id, request.due_ms)
+    submit = partial(partition.change, request.message_id, request.due_ms, key=request.key)
     return m.Changed(f.NO_REQUEST, await await_callback_in_time(submit))
 
 

@@ -19,7 +19,6 @@ from chronosdb.node.datadir.bootstrap import bootstrap_record_path
 from chronosdb.node.integrity.journal import inspect_journal
 from chronosdb.node.integrity.quarantine import (
     ASIDE,
-    TAIL,
     Manifest,
     is_republished,
     mark_republished,
@@ -28,6 +27,7 @@ from chronosdb.node.integrity.quarantine import (
 from chronosdb.node.integrity.republish import Report, Republisher
 from chronosdb.node.integrity.standalone import StandaloneGuard
 from chronosdb.node.integrity.watermarks import Mark, read_marks
+from chronosdb.node.partition.erasing.remover import TAIL
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import is_being_removed
 from chronosdb.node.partition.stored import records

@@ -129,7 +129,7 @@ class DeadLetters:
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
             reply = Future[ChronosError | None]()
             found = self._broker.partition(topic, index)
-            found.dispatcher.purge(REDRIVE_GROUP, runs, reason, reply.set)
+            found.dispatcher.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
         if (error := await reply.get()) is not None:
             raise error
 

@@ -2,7 +2,8 @@
 
 A key's data is in its topic, among the topic's dead letters, and in the logs of the *sources*: the
 partitions whose transactions have published to either. Dead letters are erased before and after the
-topic, because events are copied in both directions.
+topic, because events are copied in both directions. Effects that still wait are erased first of all:
+each has then either arrived, or never will.
 """
 
 from __future__ import annotations
@@ -17,23 +18,26 @@ import trio
 
 from chronosdb.node.broker.broker import KAFKA_TRANSACTION_TOPIC, Broker
 from chronosdb.node.broker.router import SCAN, await_callback_in_time
+from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing.proposal import Counts, EraseProposal
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.runs import encode_runs
 from chronosdb.node.partition.stored.erased import key_digest
 from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.records import Erasure
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.outcomes import FAILURES_KEPT
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.tasks import run_each
-from chronosdb.raft import TopicInfo
+from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.erasure import MAX_LISTED_REPLICAS, ErasePlace
+from chronosdb.wire.routing import likely_partitions
 
 #: A request ends after the first page that it finishes this late.
 _REQUEST_S: Final = 1.0
@@ -50,13 +54,15 @@ _Address = tuple[str, int]
 class Eraser:
     """Serves the requests about erasure, whichever nodes lead the partitions."""
 
-    def __init__(self, broker: Broker, fanout: Fanout) -> None:
+    def __init__(self, broker: Broker, fanout: Fanout, withdrawer: Withdrawer) -> None:
+        self._withdrawer = withdrawer
         self._broker = broker
         self._router = broker.router
         self._fanout = fanout
         self._router.serve(f.EraseKey, self._erase_page, SCAN)
-        self._router.serve(f.EraseCopies, _erase_copies)
+        self._router.serve(f.EraseCopies, self._erase_copies, SCAN)
         self._router.serve(f.LocateErasures, _locate)
+        fanout.serve(f.FindSources, self._find_sources)
         fanout.serve(f.ReportRemoval, self._report)
 
     async def erase(
@@ -67,6 +73,8 @@ class Eraser:
         stages = [letters, events, None if dry_run else letters]
         stage, index, offset = after or (_LETTERS, 0, 0)
         counts, pending = [0, 0, 0], 0
+        if after is None and not dry_run:
+            await self._erase_in(await self._waiting_sources(topic), topic, key)
         until_s = trio.current_time() + _REQUEST_S
         while stage < _SOURCES and trio.current_time() < until_s:
             if (info := stages[stage]) is None or index >= info.partitions:
@@ -77,21 +85,21 @@ class Eraser:
             pending += page.pending if stage == _EVENTS else 0
             index, offset = (index + 1, 0) if page.next is None else (index, page.next)
         if stage >= _SOURCES and not dry_run:
-            digest = key_digest(topic, key)
-
-            async def erase_copies(source: _Address) -> None:
-                await self._router.call(f.EraseCopies(*source, digest))
-
-            sources = self._sources(await self._locate(_partitions(events, letters)))
-            await run_each(sources, erase_copies, _CONCURRENT)
+            sources = await self._waiting_sources(topic)
+            sources |= self._sources(await self._locate(_partitions(events, letters)))
+            await self._erase_in(sources, topic, key)
         following = (stage, index, offset) if stage < _SOURCES else None
         in_letters = counts[_LETTERS] + counts[_LETTERS_AGAIN]
         return m.Erased(f.NO_REQUEST, counts[_EVENTS], pending, in_letters, following)
 
     async def describe(self, topic: str) -> m.ErasureReply:
         """List the replicas whose files may still hold bytes that were erased from a topic."""
-        located = await self._locate(_partitions(*await self._topics(topic)))
-        located |= await self._locate(self._sources(located) - located.keys())
+        own = _partitions(*await self._topics(topic))
+        sources = await self._waiting_sources(
+            topic
+        )  # First: once relayed, their targets list them.
+        located = await self._locate(own)
+        located |= await self._locate((sources | self._sources(located)) - located.keys())
         by_node = defaultdict[str, list[_Address]](list)
         for (name, index), erasures in sorted(located.items()):
             for node in self._broker.topic(name).replicas[index] if erasures.end_lsn else ():
@@ -99,11 +107,11 @@ class Eraser:
         waiting: list[m.WaitingReplica] = []
 
         async def ask(node: str) -> None:
-            own = by_node[node]
-            lsns: list[int | None] = [None] * len(own)
+            held = by_node[node]
+            lsns: list[int | None] = [None] * len(held)
             with suppress(ChronosError):
-                lsns = (await self._fanout.request(node, f.ReportRemoval(own), f.Removal)).lsns
-            for address, lsn in zip(own, lsns, strict=False):
+                lsns = (await self._fanout.request(node, f.ReportRemoval(held), f.Removal)).lsns
+            for address, lsn in zip(held, lsns, strict=False):
                 if (lsn or 0) < located[address].end_lsn:
                     waiting.append(m.WaitingReplica(*address, node, is_open=lsn is not None))
 
@@ -127,6 +135,57 @@ class Eraser:
             if letters is None:
                 raise
         return None, letters
+
+    @property
+    def _is_upgraded(self) -> bool:
+        return self._broker.feature_level >= FeatureLevel.V3
+
+    async def _waiting_sources(self, topic: str) -> set[_Address]:
+        """Return the partitions that hold effects for a topic or for its dead letters.
+
+        Raises:
+            ChronosError: a node that leads partitions did not answer, or one is about to be elected.
+        """
+        if not self._is_upgraded:
+            return set()
+        found: set[_Address] = set()
+        request = f.FindSources(_names(topic))
+        for reply in (await self._fanout.request_all(request, f.SourcesFound)).values():
+            if isinstance(reply, ChronosError):
+                raise reply
+            found.update(reply.partitions)
+        return found
+
+    async def _find_sources(self, _peer: str, request: f.FindSources) -> f.SourcesFound:
+        for info in () if self._fanout.standalone else self._broker.topics():
+            for index, leader in enumerate(info.leaders):
+                if leader == self._fanout.me:
+                    self._broker.partition(info.name, index)  # Raises while it is being opened.
+                elif not leader and self._is_electable(info, index):
+                    raise Overloaded(
+                        f"partition {index} of topic {info.name!r} has no leader now, and may hold"
+                        " transactions' effects for the key; try again"
+                    )
+        sources = self._broker.relay.sources(request.topics)
+        return f.SourcesFound(sorted((one.id.topic, one.id.partition) for one in sources))
+
+    def _is_electable(self, info: TopicInfo, index: int) -> bool:
+        """Tell whether a majority of a partition's replicas is on live nodes."""
+        replicas = info.replicas[index]
+        return 2 * len(set(replicas).intersection(self._fanout.nodes())) > len(replicas)
+
+    async def _erase_in(self, sources: set[_Address], topic: str, key: bytes) -> None:
+        details = key_digest(topic, key), _names(topic) if self._is_upgraded else []
+
+        async def erase(source: _Address) -> None:
+            await self._router.call(f.EraseCopies(*source, *details))
+
+        await run_each(sorted(sources), erase, _CONCURRENT)
+
+    async def _erase_copies(self, leader: Partition, request: f.EraseCopies) -> m.Done:
+        await _write(leader, Erasure(b"", [], request.digest, bool(request.waiting_for)))
+        await self._broker.relay.wait_for_sent(leader, request.waiting_for)
+        return m.Done(f.NO_REQUEST)
 
     async def _locate(self, addresses: set[_Address]) -> dict[_Address, f.ErasuresLocated]:
         located = {}
@@ -152,29 +211,45 @@ class Eraser:
                 f"the keys of partition {request.partition} of topic {request.topic!r} are still"
                 f" being indexed ({leader.state.keys.backlog_bytes} bytes of log remain); try again"
             )
-        # The record lists the failures of its events in every group.
+        # The records list the positions and failures of its events in every group.
         event_bytes = _LSN_BYTES * FAILURES_KEPT * (1 + len(leader.state.groups))
         size = max(1, min(_PAGE_EVENTS, leader.transaction_bytes // event_bytes))
         offsets = await _verified(leader, found.offsets[:size].tolist(), request.key)
         following = found.offsets.item(size) if found.size > size else None
-        if request.dry_run or not offsets:
-            pending = sum(offset in leader.state.timers.pending for offset in offsets)
-            return f.KeyErased(len(offsets), pending, following)
+        if request.dry_run:
+            new = list(filter(leader.state.may_show, offsets))
+            pending = sum(offset in leader.state.timers.pending for offset in new)
+            return f.KeyErased(len(new), pending, following)
+        if not (offsets or self._may_have_leftovers(leader, request.key)):
+            return f.KeyErased(0, 0, following)
+        unfired = [offset for offset in offsets if offset in leader.state.timers.pending]
+        # First, so that no failure of these events is logged after their erasure.
+        positions = await self._end_deliveries(leader, offsets)
+        failures = [] if self._is_upgraded else _failures(leader, positions)
+        digest = key_digest(request.topic, request.key)
+        counts = await _write(leader, Erasure(np.array(offsets, "<i8").tobytes(), failures, digest))
+        await self._end_deliveries(leader, unfired)
+        return f.KeyErased(*counts, following)
+
+    def _may_have_leftovers(self, leader: Partition, key: bytes) -> bool:
+        """Tell whether a replica may hold a key's bytes, although the log has none of its events.
+
+        Failure texts outlive the events that retention deletes, and a saved tail has lost events.
+        """
+        info, index = self._broker.topic(leader.id.topic), leader.id.partition
+        is_possible = leader.state.trimmed_position > 0 or len(info.replicas[index]) > 1
+        return is_possible and index in likely_partitions(key, info.partitions)
+
+    async def _end_deliveries(self, leader: Partition, offsets: list[int]) -> RunSet:
+        """End the deliveries of those of the events that have fired, and return their positions."""
         positions = await _positions(leader, offsets)
-        if positions and request.topic.endswith(SUFFIX):
+        if positions and leader.id.topic.endswith(SUFFIX):
             runs = memoryview(encode_runs(positions))
-            address = request.topic, request.partition
+            address = leader.id.topic, leader.id.partition
             await self._router.call(m.SettleDeadLetters(f.NO_REQUEST, *address, runs, "purged"))
-        marks = (
-            mark for run in positions for mark in leader.state.outcomes.marks(*run, of_all=True)
-        )
-        failures = sorted({mark.lsn for mark in marks if mark.is_failure})
-        if _LSN_BYTES * len(failures) > leader.transaction_bytes:
-            raise InvalidArgument(
-                f"the key's events have {len(failures)} recorded failures in topic"
-                f" {request.topic!r}, too many for one log record; raise segment_bytes"
-            )
-        return f.KeyErased(*await _write(leader, offsets, failures, b""), following)
+        if positions:
+            await self._withdrawer.erase(leader, positions)
+        return positions
 
     async def _report(self, _peer: str, request: f.ReportRemoval) -> f.Removal:
         lsns: list[int | None] = []
@@ -188,14 +263,19 @@ class Eraser:
         return f.Removal(lsns)
 
 
+def _names(topic: str) -> list[str]:
+    """Return the names of the topics that an erasure in `topic` reaches."""
+    return sorted({topic, dead_letter_topic(topic)})
+
+
 def _partitions(*topics: TopicInfo | None) -> set[_Address]:
     return {(info.name, index) for info in topics if info for index in range(info.partitions)}
 
 
 async def _verified(leader: Partition, candidates: list[int], key: bytes) -> list[int]:
-    """Return those of the key index's offsets that are stored, have the key and are not erased."""
+    """Return those of the key index's offsets that are stored and have the key."""
     state, end = leader.state, leader.committer.end_offset
-    stored = [o for o in candidates if o < end and state.may_show(o) and state.is_stored(o)]
+    stored = [o for o in candidates if o < end and state.is_stored(o)]
     found: list[int] = []
 
     def compare(first: int, page: Page) -> None:
@@ -213,20 +293,28 @@ async def _positions(leader: Partition, offsets: list[int]) -> RunSet:
             firing := await leader.events.firing(offset, leader.committer.end_position)
         ):
             positions.add(firing.position, firing.position + 1)
+    if leader.state.kept and offsets:  # Their FIRE records are deleted.
+        find = partial(leader.state.kept.positions_of, np.array(offsets, np.int64))
+        positions.add_many(np.array(await leader.events.in_thread(find), np.int64))
     return positions
 
 
-async def _write(
-    leader: Partition, offsets: list[int], failures: list[int], copies: bytes
-) -> Counts:
+def _failures(leader: Partition, positions: RunSet) -> list[int]:
+    """Return the LSNs of the failures that stories show. Replicas of 0.3.0 blank only those."""
+    marks = (mark for run in positions for mark in leader.state.outcomes.marks(*run, of_all=True))
+    failures = sorted({mark.lsn for mark in marks if mark.is_failure})
+    if _LSN_BYTES * len(failures) > leader.transaction_bytes:
+        raise InvalidArgument(
+            f"the key's events have {len(failures)} recorded failures in topic"
+            f" {leader.id.topic!r}, too many for one log record; raise segment_bytes"
+        )
+    return failures
+
+
+async def _write(leader: Partition, erasure: Erasure) -> Counts:
     return await await_callback_in_time(
-        lambda outcome: leader.committer.submit(EraseProposal(offsets, failures, copies, outcome))
+        lambda outcome: leader.committer.submit(EraseProposal(erasure, outcome))
     )
-
-
-async def _erase_copies(leader: Partition, request: f.EraseCopies) -> m.Done:
-    await _write(leader, [], [], request.digest)
-    return m.Done(f.NO_REQUEST)
 
 
 async def _locate(leader: Partition, _request: f.LocateErasures) -> f.ErasuresLocated:

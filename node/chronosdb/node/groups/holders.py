@@ -53,10 +53,10 @@ class Holders:
         """Tell whether a member has answered that an event waits in its buffer."""
         return position in self._buffered.get(member, ())
 
-    def unstarted(self, positions: RunSet) -> Iterator[tuple[str, Run]]:
-        """Yield the groups and ranges of the events that wait in a buffer for their first attempt."""
+    def unstarted(self, positions: RunSet, *, first_attempts: bool) -> Iterator[tuple[str, Run]]:
+        """Yield the groups and ranges of the events that wait in a buffer; see `add`."""
         for group in dict.fromkeys(member.group for member in self._buffered):
-            for member, run in self._leases(group, positions, first_attempts=True):
+            for member, run in self._leases(group, positions, first_attempts):
                 for part in self._buffered.get(member, RunSet()).overlaps(*run):
                     yield group, part
 

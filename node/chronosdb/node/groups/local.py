@@ -10,7 +10,7 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.values import MemberInfo
 from chronosdb.node.groups.subscription import Subscription
-from chronosdb.node.partition.dispatcher import Progress
+from chronosdb.node.partition.delivering.dispatcher import Progress
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import GroupPart, GroupParts
 from chronosdb.node.runtime.clock import Clock

@@ -23,6 +23,7 @@ _STATES: Final[dict[int, str]] = {
     SettleReason.EXPIRED: "expired",
     SettleReason.PURGED: "skipped",
     SettleReason.WITHDRAWN: "withdrawn",
+    SettleReason.STOPPED: "withdrawn",
 }
 #: Beyond this much text in one response, older failures lose their tracebacks.
 _TRACEBACK_BYTES: Final = 2 * 1024 * 1024

@@ -10,7 +10,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.groups.subscription import Subscription
-from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import Lease, SettleLeases
 from chronosdb.node.runtime.future import Future
@@ -111,10 +111,10 @@ class PullMember:
         self, dispatcher: Dispatcher, request: SettleLeases, lease: Lease, done: Outcome
     ) -> bool:
         member, runs = self.subscription, [(lease.position, lease.position + 1)]
+        group = dispatcher.group(self._group)
         try:
             if request.verdict in {"nack", "dead_letter"}:
-                dispatcher.nack(
-                    self._group,
+                group.nack(
                     member,
                     lease.position,
                     lease.attempt,
@@ -126,7 +126,7 @@ class PullMember:
                     error=request.error,
                 )
                 return True
-            dispatcher.extend(self._group, member, runs, lease.attempt, request.ms or 0)
+            group.extend(member, runs, lease.attempt, request.ms or 0)
             holder = member.id
         except LeaseLost:
             if request.verdict != "ack":
@@ -134,7 +134,7 @@ class PullMember:
             # A late ack counts, but must not free the key while another client handles the event.
             holder = _FORMER_HOLDER
         if request.verdict == "ack":
-            dispatcher.ack(self._group, runs, done, lease.since_ms, holder)
+            group.ack(runs, done, lease.since_ms, holder)
         else:
             done(None)
         return True

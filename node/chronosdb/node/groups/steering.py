@@ -20,7 +20,7 @@ from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.controls import controls_of
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.partition.gate import Gate
+from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.runtime.agenda import Agenda
@@ -120,8 +120,9 @@ class Steering:
                 del self._gates[key]
         for partition in self._consumers.partitions(key):
             self._steer(partition, key)
-            if is_changed and key in self._gates:  # Buffered events would escape the controls.
-                partition.dispatcher.empty_buffers(key[1])
+            group = partition.dispatcher.opened(key[1])
+            if is_changed and key in self._gates and group is not None:
+                group.empty_buffers()  # Buffered events would escape the controls.
 
     def _opened(self, partition: Partition, group: str) -> None:
         self._refresh()  # `run` may not have seen the latest metadata yet.

@@ -105,6 +105,17 @@ class Stories:
             NO_REQUEST, event, *firing, is_withdrawn, await _explained(reader, told)
         )
 
+    async def successors(self, leader: Partition, offset: int, position: int) -> dict[str, int]:
+        """Return, by group, the position of an event's last retried dead letter, if it has one."""
+        stored, row, _ = await leader.events.one(offset)
+        key, marks, found = stored.batch.key(row), MarkReader(leader), {}
+        for n, name in enumerate(sorted(leader.state.groups)):
+            await _pause(n)
+            last = (await self._trail(leader, name, position, key, marks)).positions[-1]
+            if last != position:
+                found[name] = last
+        return found
+
     async def _trail(
         self, leader: Partition, group: str, position: int, key: bytes | None, marks: MarkReader
     ) -> _Trail:

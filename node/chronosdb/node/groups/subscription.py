@@ -9,7 +9,7 @@ from typing import Final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.partition.members import Member
+from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.future import Future

@@ -1,7 +1,8 @@
-"""Serves the requests that cancel events even though they have fired; see `partition/withdrawal.py`."""
+"""Serves the requests that cancel fired events; see `partition/delivering/withdrawal.py`."""
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import partial
 from typing import Final
 
@@ -12,10 +13,12 @@ from chronosdb.node.broker.router import SCAN, await_callback_in_time
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.holders import Holders
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
+from chronosdb.node.groups.stories import Stories
 from chronosdb.node.partition import pending
+from chronosdb.node.partition.delivering.withdrawal import Plan
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Due
-from chronosdb.node.partition.withdrawal import Plan
+from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
@@ -29,23 +32,40 @@ _PAGE_POSITIONS: Final = 8192
 class Withdrawer:
     """Withdraws events of the partitions that this node leads."""
 
-    def __init__(self, broker: Broker, consumers: Consumers) -> None:
+    def __init__(self, broker: Broker, consumers: Consumers, stories: Stories) -> None:
+        self._stories = stories
         self._broker = broker
         self._consumers = consumers
         broker.router.serve(m.Withdraw, self._one, SCAN)
+        broker.router.serve(m.WithdrawRetries, self._one, SCAN)
         broker.router.serve(m.WithdrawWhere, self._where, SCAN)
+        broker.router.serve(m.WithdrawRetriesWhere, self._where, SCAN)
+
+    async def erase(self, leader: Partition, positions: RunSet) -> None:
+        """End all deliveries of erased events, after getting back those in consumers' buffers."""
+        async with leader.withdrawals.turn() as held:
+            if positions := _not_withdrawn(leader, positions):
+                holders = Holders(self._consumers, leader)
+                held.update(name for name in leader.state.groups if holders.add(name, positions))
+                await holders.inquire(release=True)
+                plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
+                await leader.withdrawals.write(_checked(leader, plan))
 
     async def _one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
-        message_id = request.message_id
-        outcome: Outcome = await await_callback_in_time(partial(leader.change, message_id, None))
+        message_id, retries = request.message_id, isinstance(request, m.WithdrawRetries)
+        cancel = partial(leader.change, message_id, None, key=request.key)
+        outcome: Outcome = await await_callback_in_time(cancel)
         if (
             outcome == "already_fired"
             and (found := await leader.read(leader.find, message_id)) is not None
         ):
             firing = await leader.events.firing(found.offset, leader.committer.end_position)
             if firing is not None:
-                position = firing.position
-                plan = await self._withdraw(leader, RunSet([(position, position + 1)]))
+                position, successors = firing.position, {}
+                if retries:
+                    successors = await self._stories.successors(leader, found.offset, position)
+                own = RunSet([(position, position + 1)])
+                plan = await self._withdraw(leader, own, successors, retries=retries)
                 if position in leader.state.outcomes.withdrawn:
                     outcome = "cancelled"
                 elif plan.by_group or plan.earlier:
@@ -66,7 +86,10 @@ class Withdrawer:
             due = await leader.events.in_thread(partial(reader.fired, [(start, stop)]))
             stop = start + due.size
             positions = await _matching(leader, due, start, wanted)
-            plan = await self._withdraw(leader, positions, dry_run=request.dry_run)
+            retries = isinstance(request, m.WithdrawRetriesWhere)
+            plan = await self._withdraw(
+                leader, positions, {}, retries=retries, dry_run=request.dry_run
+            )
             count = len(RunSet(run for runs in _changed(leader, plan) for run in runs))
         return m.WithdrawnWhere(NO_REQUEST, count, (True, stop, end) if stop < end else None)
 
@@ -85,38 +108,69 @@ class Withdrawer:
         return max(first, min((group.cursor.low for group in groups.values()), default=0))
 
     async def _withdraw(
-        self, leader: Partition, positions: RunSet, *, dry_run: bool = False
+        self,
+        leader: Partition,
+        positions: RunSet,
+        successors: Mapping[str, int],
+        *,
+        retries: bool,
+        dry_run: bool = False,
     ) -> Plan:
-        """Withdraw fired events, after getting back those that only wait in consumers' buffers."""
+        """Withdraw fired events, after getting back those that only wait in consumers' buffers.
+
+        `successors` has a further position for some groups: the event's retried dead letter.
+        """
         async with leader.withdrawals.turn() as held:
-            for run in list(positions):
-                for done in leader.state.outcomes.withdrawn.overlaps(*run):
-                    positions.remove(*done)
-            if not positions:
+            if not (positions := _not_withdrawn(leader, positions)):
                 return Plan(positions)
             holders = Holders(self._consumers, leader)
             for name in leader.state.groups:
-                if holders.add(name, positions, first_attempts=True) and not dry_run:
+                at = successors.get(name)
+                own = positions if at is None else RunSet([(at, at + 1)])
+                if holders.add(name, own, first_attempts=not retries) and not dry_run:
                     held.add(name)
             await holders.inquire(release=not dry_run)
-            topic = leader.id.topic
-            groups, policy = self._broker.groups(topic), self._broker.retry_policy(topic)
-            kafka = {info.group for info in groups if info.mode == KAFKA_MODE}
-            own = {info.group: policy.overridden(info.controls) for info in groups}
-            plan = leader.withdrawals.plan(
-                positions, lambda name: own.get(name, policy).ack_timeout_ms, kafka
-            )
-            if plan.nbytes > leader.transaction_bytes:
-                raise InvalidArgument(
-                    f"topic {topic!r} has too many groups ({len(groups)}) for a withdrawal, which"
-                    f" must fit into {leader.transaction_bytes} bytes; delete unused groups"
-                )
+            plan = _checked(leader, self._plan(leader, positions, successors, retries))
             if dry_run:
-                for name, buffered in holders.unstarted(positions):
-                    plan.by_group.setdefault(name, RunSet()).add(*buffered)
+                for name, buffered in holders.unstarted(positions, first_attempts=not retries):
+                    plan.add(name, SettleReason.WITHDRAWN, [buffered])
             elif plan.everywhere or plan.by_group:
                 await leader.withdrawals.write(plan)
             return plan
+
+    def _plan(
+        self, leader: Partition, positions: RunSet, successors: Mapping[str, int], retries: bool
+    ) -> Plan:
+        topic, withdrawals, kafka = leader.id.topic, leader.withdrawals, self._kafka_groups(leader)
+        policy = self._broker.retry_policy(topic)
+        own = {info.group: policy.overridden(info.controls) for info in self._broker.groups(topic)}
+
+        def ack_timeout_ms(name: str) -> int:
+            return own.get(name, policy).ack_timeout_ms
+
+        plan = withdrawals.plan(positions, ack_timeout_ms, kafka)
+        for name in sorted(leader.state.groups.keys() - kafka) if retries else ():
+            withdrawals.stop_retries(plan, name, positions, ack_timeout_ms(name))
+            if name in successors:
+                withdrawals.stop_successor(plan, name, successors[name], ack_timeout_ms(name))
+        return plan
+
+    def _kafka_groups(self, leader: Partition) -> set[str]:
+        return {one.group for one in self._broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}
+
+
+def _not_withdrawn(leader: Partition, positions: RunSet) -> RunSet:
+    return RunSet(part for run in positions for part in leader.state.outcomes.withdrawn.gaps(*run))
+
+
+def _checked(leader: Partition, plan: Plan) -> Plan:
+    """Return a plan, or raise InvalidArgument if its record would be too large."""
+    if plan.nbytes > leader.transaction_bytes:
+        raise InvalidArgument(
+            f"topic {leader.id.topic!r} has too many groups ({len(leader.state.groups)}) for a"
+            f" withdrawal, which must fit into {leader.transaction_bytes} bytes; delete unused groups"
+        )
+    return plan
 
 
 def _changed(leader: Partition, plan: Plan) -> list[RunSet]:

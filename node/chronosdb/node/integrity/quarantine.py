@@ -16,6 +16,7 @@ from typing import Final
 
 import msgspec
 
+from chronosdb.node.partition.erasing.remover import TAIL
 from chronosdb.node.partition.opening import OpenPartition
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.wal import CorruptRecord, Disk, Log, layout
@@ -23,9 +24,8 @@ from chronosdb.wal.disk import full_disk_is_clean
 
 logger = logging.getLogger(__name__)
 
-#: Separate the name of a partition's directory from a time.
+#: Separates the name of a partition's directory from a time.
 ASIDE: Final = ".aside-"
-TAIL: Final = ".tail-"
 TAIL_LIFETIME_MS: Final = 7 * 86_400_000
 
 _MANIFEST: Final = "quarantine.json"

@@ -20,7 +20,7 @@ from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.producers import Producers
 from chronosdb.wal import Log, MemoryKV, Record
 from chronosdb.wire import Event, EventBatch
-from chronosdb.wire.batch import TARGETED
+from chronosdb.wire.batch import ERASED, TARGETED
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.letters import SUFFIX
 
@@ -203,7 +203,9 @@ def _events_in(record: Record) -> Iterator[tuple[int, EventBatch, int, int]]:
 
 
 def _event(batch: EventBatch, index: int, due_ms: int | None) -> Event | None:
-    """Rebuild an event for publishing; return None if it is cancelled or expires before due."""
+    """Rebuild an event for publishing; return None if it is cancelled, erased or expires before due."""
+    if batch.flags[index] & ERASED == ERASED:
+        return None
     expires_ms = batch.expires(index)
     if due_ms is None or (expires_ms is not None and expires_ms <= due_ms):
         return None

@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.partition.dispatcher import DeadLetter
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.partition import Partition, max_batch_bytes
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.resources import ReadResources

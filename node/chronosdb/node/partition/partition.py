@@ -10,20 +10,21 @@ from typing import TypeVar, TypeVarTuple
 
 import trio
 
-from chronosdb.node.partition.dispatcher import DeadLetter, Dispatcher
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.delivering.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.withdrawal import Withdrawals
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.relay_gate import RelayGate
 from chronosdb.node.partition.stored.reader import first_since
-from chronosdb.node.partition.stored.relay_records import Numbered, Serial
+from chronosdb.node.partition.stored.relay_records import Entry, Numbered, Serial
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.partition.withdrawal import Withdrawals
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.changes import (
@@ -215,10 +216,12 @@ class Partition:
         outcome: PublishOutcome,
         acks: int | None = None,
         token: bytes = b"",
+        elsewhere: Sequence[Entry] = (),
     ) -> None:
         """Store a batch, and call `outcome` once it is as durable as `acks` requires.
 
         With a `token`, which identifies the request, the events replace those with the same ids.
+        The same record then queues the cancels `elsewhere`, for other partitions.
 
         Raises:
             InvalidArgument: the batch does not fit into a log record.
@@ -227,6 +230,8 @@ class Partition:
         """
         # A replacement also logs its token and the offsets that it cancels.
         nbytes = len(batch.blob) + (128 + 8 * batch.count if token else 0)
+        for entry in elsewhere:
+            nbytes += 512 + len(entry.verbs) + len(entry.batch)
         if nbytes > self._max_batch_bytes:
             raise self._too_large(nbytes)
 
@@ -234,7 +239,7 @@ class Partition:
         try:
             wanted = self._acks if acks is None else Acks(acks)
             self.committer.submit(
-                ReplaceProposal(batch, on_outcome, wanted, token)
+                ReplaceProposal(batch, on_outcome, wanted, token, elsewhere)
                 if token
                 else PublishProposal(batch, on_outcome, wanted)
             )
@@ -381,13 +386,19 @@ class Partition:
             event_state(self.state.timers, offset), offset, self.state.timers.due_of(offset)
         )
 
-    def change(self, message_id: bytes, due_ms: int | None, outcome: ChangeOutcome) -> None:
-        """Reschedule an event to `due_ms`, or cancel it if `due_ms` is None.
+    def change(
+        self,
+        message_id: bytes,
+        due_ms: int | None,
+        outcome: ChangeOutcome,
+        key: bytes | None = None,
+    ) -> None:
+        """Reschedule an event to `due_ms`, or cancel it if `due_ms` is None, if `key` may name it.
 
         Raises:
             Overloaded: the node is stopping.
         """
-        self.committer.submit(ChangeProposal(message_id, due_ms, outcome))
+        self.committer.submit(ChangeProposal(message_id, due_ms, outcome, key))
 
     def hasten(self, name: str, rows: RetryRows, outcome: Outcome) -> None:
         """Give a group's waiting retries new due times. Raises Overloaded or NotLeader."""

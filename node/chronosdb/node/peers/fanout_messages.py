@@ -243,6 +243,8 @@ class EventsFound(Message, frozen=True, array_like=True, tag=239):
     """The (row, partition) of each event that `FindEvents` found."""
 
     places: list[tuple[Count, PartitionId]]
+    #: The rows whose event has ended, and would make a publish of the row store nothing.
+    ended: list[Count] = msgspec.field(default_factory=list)
 
 
 class FindEvents(m.Call[EventsFound], frozen=True, array_like=True, tag=238):
@@ -412,13 +414,29 @@ class EraseKey(m.Call[KeyErased], frozen=True, array_like=True, tag=454):
 
 
 class EraseCopies(m.Call[m.Done], frozen=True, array_like=True, tag=456):
-    """Erase a key's effects from the transactions that a partition has relayed."""
+    """Erase a key's effects from the transactions that a partition has relayed, or will."""
 
     level = 2
 
     topic: Name
     partition: PartitionId
     digest: Annotated[bytes, Meta(min_length=16, max_length=16)]
+    #: The topics for which effects that still wait are erased too; none below feature level 3.
+    waiting_for: list[Name] = msgspec.field(default_factory=list)
+
+
+class SourcesFound(Message, frozen=True, array_like=True, tag=462):
+    """The topic and number of each partition found."""
+
+    partitions: list[tuple[Name, PartitionId]]
+
+
+class FindSources(m.Call[SourcesFound], frozen=True, array_like=True, tag=461):
+    """Ask a node which of the partitions that it leads hold effects that wait for these topics."""
+
+    level = 3
+
+    topics: list[Name]
 
 
 class ErasuresLocated(Message, frozen=True, array_like=True, tag=458):
@@ -518,6 +536,7 @@ _NodeRequest: TypeAlias = (
     | EndGroup
     | BeginGroup  # Needs feature level 2.
     | ReportRemoval  # Needs feature level 2.
+    | FindSources  # Needs feature level 3.
     | FindEvents
     | ReadNode
     | ReportTimeline  # Needs feature level 1.
@@ -540,6 +559,7 @@ _NodeResponse: TypeAlias = (
     | GroupEnded
     | GroupBegun
     | Removal
+    | SourcesFound
     | EventsFound
     | NodeReading
     | StatelessResponse

@@ -75,19 +75,32 @@ class EventOperations(BaseSession):
 
     @operation(Action.CHANGE, on_topic, m.Change)
     async def cancel(
-        self, topic: str, partition: int, message_id: bytes, *, partitions: int = 0
+        self,
+        topic: str,
+        partition: int,
+        message_id: bytes,
+        *,
+        partitions: int = 0,
+        key: bytes | None = None,
     ) -> Change:
-        """Cancel a pending event."""
-        request = m.Change(NO_REQUEST, topic, partition, message_id, None, partitions)
+        """Cancel a pending event. With `key`, an event that has another one is not found."""
+        request = m.Change(NO_REQUEST, topic, partition, message_id, None, partitions, key)
         return cast("Change", (await self._router.call(request)).outcome)
 
     @operation(Action.CHANGE, on_topic, m.Change)
     async def reschedule(
-        self, topic: str, partition: int, message_id: bytes, due_ms: int, *, partitions: int = 0
+        self,
+        topic: str,
+        partition: int,
+        message_id: bytes,
+        due_ms: int,
+        *,
+        partitions: int = 0,
+        key: bytes | None = None,
     ) -> Change:
         """Change the due time of a pending event."""
         _check_due(due_ms)
-        request = m.Change(NO_REQUEST, topic, partition, message_id, due_ms, partitions)
+        request = m.Change(NO_REQUEST, topic, partition, message_id, due_ms, partitions, key)
         return cast("Change", (await self._router.call(request)).outcome)
 
     @operation(Action.PUBLISH, on_topic, m.Publish)
@@ -122,7 +135,19 @@ class EventOperations(BaseSession):
     ) -> Work | None:
         """Queue a `replace` for a partition that this node leads; see `submit_publish`."""
         self._require(m.Replace)
-        return self._submit((topic, partition, partitions), batch, acks, token, done)
+        target = topic, partition, partitions
+        if not self._backend.transactions.may_be_displaced(topic):
+            return self._submit(target, batch, acks, token, done)
+        checked = self._admit_batch(batch)
+
+        async def search_and_submit() -> None:
+            try:
+                leader, report = await self._partition(*target), partial(_report, done)
+                await self._backend.transactions.replace(leader, checked, report, acks, token)
+            except (ChronosError, WalError) as error:
+                done(client_error(error))
+
+        return search_and_submit
 
     @operation(Action.READ, on_topic, m.Get)
     async def submit_get(
@@ -165,12 +190,13 @@ class EventOperations(BaseSession):
         due_ms: int | None,
         *,
         partitions: int = 0,
+        key: bytes | None = None,
         done: Done[Change],
     ) -> None:
         """Queue the rescheduling of an event, or its cancellation if `due_ms` is None."""
         if due_ms is not None:
             _check_due(due_ms)
-        (await self._partition(topic, partition, partitions)).change(message_id, due_ms, done)
+        (await self._partition(topic, partition, partitions)).change(message_id, due_ms, done, key)
 
     def _submit(
         self,

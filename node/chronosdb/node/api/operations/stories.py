@@ -53,11 +53,32 @@ class StoryOperations(BaseSession):
 
     @operation(Action.CHANGE, on_topic, m.Withdraw)
     async def withdraw(
-        self, topic: str, partition: int, message_id: bytes, *, partitions: int = 0
+        self,
+        topic: str,
+        partition: int,
+        message_id: bytes,
+        *,
+        partitions: int = 0,
+        key: bytes | None = None,
     ) -> Outcome:
         """Cancel an event, or withdraw it from the groups that have not started it."""
         self._require(m.Withdraw)
-        request = m.Withdraw(NO_REQUEST, topic, partition, message_id, partitions)
+        request = m.Withdraw(NO_REQUEST, topic, partition, message_id, partitions, key)
+        return cast("Outcome", (await self._on_leader(request)).outcome)
+
+    @operation(Action.CHANGE, on_topic, m.WithdrawRetries)
+    async def withdraw_retries(
+        self,
+        topic: str,
+        partition: int,
+        message_id: bytes,
+        *,
+        partitions: int = 0,
+        key: bytes | None = None,
+    ) -> Outcome:
+        """Do what `withdraw` does, and also stop the event's waiting retries."""
+        self._require(m.WithdrawRetries)
+        request = m.WithdrawRetries(NO_REQUEST, topic, partition, message_id, partitions, key)
         return cast("Outcome", (await self._on_leader(request)).outcome)
 
     @operation(Action.CHANGE, on_topic, m.WithdrawWhere, audited=True)
@@ -76,6 +97,26 @@ class StoryOperations(BaseSession):
         """Cancel or withdraw up to `limit` events due in [start_ms, end_ms)."""
         self._require(m.WithdrawWhere)
         request = m.WithdrawWhere(
+            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run
+        )
+        return await self._on_leader(request)
+
+    @operation(Action.CHANGE, on_topic, m.WithdrawRetriesWhere, audited=True)
+    async def withdraw_retries_where(
+        self,
+        topic: str,
+        partition: int,
+        *,
+        start_ms: int,
+        end_ms: int,
+        key: bytes | None = None,
+        after: WithdrawPlace | None = None,
+        limit: int,
+        dry_run: bool = False,
+    ) -> m.WithdrawnWhere:
+        """Do what `withdraw_where` does, and also stop the waiting retries of those events."""
+        self._require(m.WithdrawRetriesWhere)
+        request = m.WithdrawRetriesWhere(
             NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run
         )
         return await self._on_leader(request)

@@ -13,6 +13,7 @@ from chronosdb.node.api.resources import (
     on_session,
 )
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.runs import decode_runs, encode_runs
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
@@ -132,9 +133,8 @@ class SubscriptionOperations(BaseSession):
         order.
         """
         member = self._member(subscription)
-        dispatcher = self._broker.partition(member.topic, partition).dispatcher
-        acked = decode_runs(runs)
-        dispatcher.ack(member.group, acked, done, since_ms, member.id, awaited=not background)
+        group = self._group(member, partition)
+        group.ack(decode_runs(runs), done, since_ms, member.id, awaited=not background)
 
     @operation(Action.CONSUME, _joined_group, m.Nack)
     async def submit_nack(
@@ -157,8 +157,7 @@ class SubscriptionOperations(BaseSession):
         not bring the event closer to `max_attempts`.
         """
         member = self._member(subscription)
-        self._broker.partition(member.topic, partition).dispatcher.nack(
-            member.group,
+        self._group(member, partition).nack(
             member,
             position,
             attempt,
@@ -187,9 +186,8 @@ class SubscriptionOperations(BaseSession):
         order.
         """
         member = self._member(subscription)
-        dispatcher = self._broker.partition(member.topic, partition).dispatcher
-        dispatcher.extend(
-            member.group, member, decode_runs(runs), attempt, extend_ms, started=started
+        self._group(member, partition).extend(
+            member, decode_runs(runs), attempt, extend_ms, started=started
         )
 
     @operation(Action.CONSUME, _joined_group, m.Release)
@@ -205,8 +203,8 @@ class SubscriptionOperations(BaseSession):
     ) -> None:
         """Return delivered events to their group for immediate redelivery."""
         member = self._member(subscription)
-        self._broker.partition(member.topic, partition).dispatcher.give_back(
-            member.group, member, decode_runs(runs), attempt, cause=cause, since_ms=since_ms
+        self._group(member, partition).give_back(
+            member, decode_runs(runs), attempt, cause=cause, since_ms=since_ms
         )
 
     @operation(Action.CONSUME, _joined_group, m.Claim)
@@ -215,8 +213,7 @@ class SubscriptionOperations(BaseSession):
     ) -> memoryview:
         """Announce the start of delivered events, and return the ranges that may be started."""
         member = self._member(subscription)
-        dispatcher = self._broker.partition(member.topic, partition).dispatcher
-        claimed = dispatcher.claim(member.group, member, decode_runs(runs), attempt, since_ms)
+        claimed = self._group(member, partition).claim(member, decode_runs(runs), attempt, since_ms)
         return memoryview(encode_runs(claimed))
 
     @operation(Action.CONSUME, on_session, m.Idle)
@@ -253,6 +250,9 @@ class SubscriptionOperations(BaseSession):
         if (member := self._subscriptions.pop(subscription, None)) is not None:
             self._tally.remove(member.id)
             self._backend.consumers.leave(member, orderly=True)
+
+    def _group(self, member: Subscription, partition: int) -> Group:
+        return self._broker.partition(member.topic, partition).dispatcher.group(member.group)
 
 
 async def _succeeded(result: Future[ChronosError | None]) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
 from typing import Final
 
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
@@ -58,9 +57,13 @@ class TransactionOperations(BaseSession):
         leader = await self._partition(topic, partition)
 
         def are_leased() -> bool:
-            return member is not None and leader.dispatcher.holds(group, member, held, since_ms)
+            own = leader.dispatcher.opened(group)
+            return member is not None and own is not None and own.holds(member, held, since_ms)
 
-        inputs = Inputs(group, runs, are_leased, partial(leader.dispatcher.transacted, group, runs))
+        def settled() -> None:
+            leader.dispatcher.group(group).transacted(runs)
+
+        inputs = Inputs(group, runs, are_leased, settled)
         return await self._backend.transactions.commit(leader, token, inputs, effects)
 
     @operation(Action.PUBLISH, on_session, m.Transact, _of_effects)

@@ -164,6 +164,7 @@ _STORIES: Final = {
     "letter_state": "What became of the dead letter; null if unknown.",
     "pid": "The member's process id; 0 if unknown.",
     "queued": "Whether to withdraw due events too, from the groups that have not started them.",
+    "retries": "Whether to do what `queued` does, and also stop the retries that wait.",
     "RetrySelection.ids": "The ids of the events.",
     "Story.groups": "The outcome in each group; empty unless the event has fired.",
     "traceback": "The exception's traceback, without its middle if over 8,192 characters.",

@@ -1,28 +1,37 @@
-"""Finds the log records that hold erased bytes, and builds their bodies without those bytes."""
+"""Finds the log records that hold erased bytes, and builds their bodies without those bytes.
+
+Events are located by their offsets. Failure texts and transactions' effects are found by reading the
+log, because no view remembers them all.
+"""
 
 from __future__ import annotations
 
-from bisect import bisect_left
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import suppress
-from itertools import chain
-from typing import Final, TypeAlias, TypeVar
+from dataclasses import dataclass
+from typing import Final, NamedTuple, TypeAlias
 
 import msgspec
 import numpy as np
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
-from chronosdb.node.partition.stored.erased import key_digest, rows_among
+from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.erased import (
+    rows_among,
+    rows_of_keys,
+    without_keys,
+)
 from chronosdb.node.partition.stored.records import Kind
-from chronosdb.node.partition.stored.relay_records import Entry, Serial
+from chronosdb.node.partition.stored.relay_records import Serial
 from chronosdb.node.partition.views.erasures import Job
-from chronosdb.sched import PendingSet
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.sched import PendingSet, RunSet
 from chronosdb.wal import Log, OutOfRange, Record, SegmentInfo
 from chronosdb.wire import EventBatch
-from chronosdb.wire.messages import LogName
+from chronosdb.wire.messages import ErrorTrace, LogName
 
 #: One pass takes further erasures until it has this many events.
 _PASS_EVENTS: Final = 100_000
@@ -30,10 +39,23 @@ _PASS_EVENTS: Final = 100_000
 _STEP_LOOKUPS: Final = 32
 _STEP_BYTES: Final = 256 * 1024
 
-E = TypeVar("E", bound=Entry)
-
 #: A record with its new body, or None for a chance to pause.
 Step: TypeAlias = tuple[Record, bytes] | None
+
+
+class Effects(NamedTuple):
+    """The transactions' effects in a log that other partitions still need."""
+
+    #: The first entry of each target.
+    unrelayed: Mapping[LogName, Serial]
+    #: See `Producers.unfinished`.
+    held: list[tuple[bytes, int, float]]
+
+    @classmethod
+    def of(cls, state: PartitionState) -> Effects | None:
+        """Return those of a partition, or None if its log has never held any effects."""
+        unrelayed = {target: queue[0][0] for target, queue in state.outbox.queues.items()}
+        return cls(unrelayed, state.producers.unfinished()) if state.outbox.is_used else None
 
 
 class Blanking:
@@ -44,35 +66,36 @@ class Blanking:
         log: Log,
         carried: CarryIndex,
         jobs: Iterable[Job],
-        unrelayed: Mapping[LogName, Serial],
-        held: Mapping[bytes, int],
+        effects: Effects | None,
+        applied_lsn: int,
     ) -> None:
-        """Take the first `jobs`.
-
-        `unrelayed` has the first effect that each target still needs, and `held` the first LSN that
-        each Kafka producer's unfinished transactions need.
-        """
+        """Take the first `jobs`. The records from `applied_lsn` on are left alone."""
         self._log = log
         self._carried = carried
-        self._unrelayed = unrelayed
-        self._held = held
+        self._effects = effects
+        self._applied_lsn = applied_lsn
         self._erased = PendingSet()
         self._offsets: list[int] = []
-        self._lsns: set[int] = set()
-        self._copies: set[bytes] = set()
+        #: The end of the last ERASE record of each key digest, and of the last that is `waiting`.
+        self.digests: dict[bytes, int] = {}
+        self._dropped: dict[bytes, int] = {}
         #: The end of the last ERASE record that was taken; None if there was none.
         self.end_lsn: int | None = None
         for job in jobs:
             offsets = np.frombuffer(job.erasure.offsets, np.int64)
             self._erased.add_many(offsets)
             self._offsets += offsets.tolist()
-            self._lsns.update(job.erasure.failures)
-            self._copies.update(filter(None, [job.erasure.copies]))
+            if job.erasure.copies:
+                self.digests[job.erasure.copies] = job.end_lsn
+            if job.erasure.waiting:
+                self._dropped[job.erasure.copies] = job.end_lsn
             self.end_lsn = job.end_lsn
-            if len(self._offsets) + len(self._copies) >= _PASS_EVENTS:
+            if len(self._offsets) + len(self.digests) >= _PASS_EVENTS:
                 break
-        self._failures = frozenset(self._lsns)
-        self._ordered: list[int] = []
+        self._lsns: set[int] = set()
+        #: Where the erased events fired, as far as the log has been read, and the deleted events.
+        self._positions = RunSet()
+        self._is_trimmed: bool | None = None
 
     def locate(self) -> Iterator[None]:
         """Find the records of the erased events, for `changes`. Yields between steps."""
@@ -86,71 +109,119 @@ class Blanking:
                     stop = record.end.offset
             if n % _STEP_LOOKUPS == 0:
                 yield
-        self._ordered = sorted(self._lsns)
 
     def changes(self, segment: SegmentInfo) -> Iterator[Step]:
-        """Yield the records of a segment that still hold erased bytes, with their new bodies."""
-        assert self.end_lsn is not None
-        start, stop = segment.start.lsn, min(segment.end.lsn, self.end_lsn)
-        found: Iterable[Record] = ()
-        if self._copies and start < stop:
-            found = self._log.scan(start, stop)
-            start = stop
-        first, last = (bisect_left(self._ordered, lsn) for lsn in (start, segment.end.lsn))
-        nbytes = 0
-        for record in chain(found, map(self._log.read, self._ordered[first:last])):
-            parts = [(part, self._blanked(part, record.lsn)) for part in records.parts(record)]
-            if any(body is not None and body != part.body for part, body in parts):
-                yield record, records.with_bodies(record, [body for _, body in parts])
-            if (nbytes := nbytes + record.nbytes) >= _STEP_BYTES:
-                nbytes = 0
-                yield None
+        """Yield the records that still hold erased bytes. Call it for each segment in order."""
+        if self._is_trimmed is None:
+            self._is_trimmed = segment.start.position > 0
+            if self._is_trimmed:  # The failures of deleted events may belong to any key.
+                self._positions.add(0, segment.start.position)
+        is_whole = self._is_trimmed or (self._effects is not None and bool(self.digests))
+        start = max(segment.start.lsn, 0 if is_whole else min(self._lsns, default=2**63))
+        stop = min(segment.end.lsn, self._applied_lsn)
+        return _rewritten(self._log.scan(start, stop) if start < stop else (), self._blanked)
 
     def _blanked(self, part: Record, lsn: int) -> bytes | None:
-        if self._copies and part.kind in {Kind.ENQUEUE, Kind.HOLD}:
-            return self._blanked_copies(part, lsn)
-        if lsn in self._failures and part.kind == Kind.FAILURE:
-            return msgspec.msgpack.encode(_without_text(records.read_failure(part)))
-        if lsn not in self._lsns:
-            return None
-        if part.kind == Kind.PUBLISH:
-            offsets = np.arange(part.offset, part.offset + part.offsets)
-            return records.read_batch(part).blanked(rows_among(self._erased, offsets))
-        if part.kind == Kind.CARRY:
-            carry = Carry(part)
-            blob = carry.batch.blanked(rows_among(self._erased, carry.offsets))
-            return bytes(part.body[: -len(blob)]) + blob
+        if part.kind == Kind.FIRE:
+            rows = rows_among(self._erased, records.read_due(part).offsets)
+            self._positions.add_many(np.array(rows, np.int64) + part.position)
+        elif part.kind == Kind.FAILURE:
+            note = records.read_failure(part)
+            if any(self._positions.overlaps(*run) for run in records.unpack_runs(note.runs)):
+                return _without_text(note)
+        elif part.kind in {Kind.ENQUEUE, Kind.HOLD} and self._effects is not None:
+            return self._blanked_effects(part, lsn, self._effects)
+        elif lsn in self._lsns:
+            return _without_events(part, lambda _batch, offsets: rows_among(self._erased, offsets))
         return None
 
-    def _blanked_copies(self, part: Record, lsn: int) -> bytes | None:
+    def _blanked_effects(self, part: Record, lsn: int, effects: Effects) -> bytes:
+        """Blank the erased keys' effects. One that is still needed must have been dropped too."""
+        if part.kind == Kind.HOLD:
+            key, held = producer_records.read_hold(part)
+            commits = [at for own, first, at in effects.held if own == key and first <= lsn]
+            digests = _After(self._dropped, max(commits)) if commits else _After(self.digests, lsn)
+            return msgspec.msgpack.encode((key, [without_keys(one, digests) for one in held]))
+        entries = []
+        for serial, entry in relay_records.read_enqueue(part):
+            first = effects.unrelayed.get(entry.target)
+            is_needed = first is not None and serial >= first
+            digests = _After(self._dropped if is_needed else self.digests, lsn)
+            entries.append(without_keys(entry, digests))
+        return msgspec.msgpack.encode(entries)
+
+
+@dataclass(frozen=True, slots=True)
+class _After:
+    """The digests whose ERASE record follows `lsn`."""
+
+    ends: Mapping[bytes, int]
+    lsn: float
+
+    def __contains__(self, digest: object) -> bool:
+        return isinstance(digest, bytes) and self.ends.get(digest, 0) > self.lsn
+
+
+def tail_changes(
+    log: Log, segment: SegmentInfo, topic: str, digests: Mapping[bytes, int], from_lsn: int
+) -> Iterator[Step]:
+    """Yield the changes to a segment of a saved tail, which diverged from its log at `from_lsn`.
+
+    Its offsets and positions mean nothing any more, so events go by key, and all failure texts go.
+    """
+    erased = _After(digests, from_lsn)
+
+    def blanked(part: Record, _lsn: int) -> bytes | None:
+        if part.kind == Kind.FAILURE:
+            return _without_text(records.read_failure(part))
         if part.kind == Kind.ENQUEUE:
             numbered = relay_records.read_enqueue(part)
-            return msgspec.msgpack.encode([self._entry(*one) for one in numbered])
-        key, entries = producer_records.read_hold(part)
-        if key in self._held and lsn >= self._held[key]:
-            return None
-        return msgspec.msgpack.encode((key, list(map(self._without_copies, entries))))
+            return msgspec.msgpack.encode([without_keys(one, erased) for _, one in numbered])
+        if part.kind == Kind.HOLD:
+            key, held = producer_records.read_hold(part)
+            return msgspec.msgpack.encode((key, [without_keys(one, erased) for one in held]))
+        return _without_events(part, lambda batch, _offsets: rows_of_keys(batch, topic, erased))
 
-    def _entry(self, serial: Serial, entry: Entry) -> Entry:
-        """Blank the erased keys' effects in an outbox entry, unless its target still needs them."""
-        if entry.target in self._unrelayed and serial >= self._unrelayed[entry.target]:
-            return entry
-        return self._without_copies(entry)
-
-    def _without_copies(self, entry: E) -> E:
-        if not entry.verbs:
-            return entry
-        batch, topic = EventBatch(entry.batch), entry.target.topic
-        keys = enumerate(batch.keys())
-        rows = [i for i, key in keys if key and key_digest(topic, key) in self._copies]
-        return replace(entry, batch=batch.blanked(rows)) if rows else entry
+    return _rewritten(log.scan(segment.start.lsn, segment.end.lsn), blanked)
 
 
-def _without_text(note: records.FailureNote) -> records.FailureNote:
-    """Replace a failure's text, which may quote its event, with spaces of the same encoded size."""
+def _rewritten(
+    scan: Iterable[Record], blanked: Callable[[Record, int], bytes | None]
+) -> Iterator[Step]:
+    """Yield the records that change, given the new body of each part and its record's LSN."""
+    nbytes = 0
+    for record in scan:
+        parts = [(part, blanked(part, record.lsn)) for part in records.parts(record)]
+        if any(body is not None and body != part.body for part, body in parts):
+            yield record, records.with_bodies(record, [body for _, body in parts])
+        if (nbytes := nbytes + record.nbytes) >= _STEP_BYTES:
+            nbytes = 0
+            yield None
+
+
+def _without_events(part: Record, rows: Callable[[EventBatch, Int64s], list[int]]) -> bytes | None:
+    """Blank the `rows` of a record that holds events, which are chosen by their batch and offsets."""
+    if part.kind == Kind.PUBLISH:
+        batch = records.read_batch(part)
+        return batch.blanked(rows(batch, np.arange(part.offset, part.offset + part.offsets)))
+    if part.kind == Kind.CARRY:
+        carry = Carry(part)
+        blob = carry.batch.blanked(rows(carry.batch, carry.offsets))
+        return bytes(part.body[: -len(blob)]) + blob
+    return None
+
+
+def _without_text(note: records.FailureNote) -> bytes | None:
+    """Encode a failure with spaces for its texts, which may quote its event.
+
+    One that covers several events has only the node's own words.
+    """
+    runs = records.unpack_runs(note.runs)
+    if sum(stop - start for start, stop in runs) > 1:
+        return None
 
     def spaces(text: str) -> str:
         return " " * len(text.encode())
 
-    error = note.error and replace(note.error, traceback=spaces(note.error.traceback))
-    return replace(note, reason=spaces(note.reason), error=error)
+    error = note.error and ErrorTrace(*map(spaces, astuple(note.error)))
+    return msgspec.msgpack.encode(replace(note, reason=spaces(note.reason), error=error))

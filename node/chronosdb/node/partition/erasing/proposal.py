@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Final, NamedTuple
 
 import numpy as np
@@ -25,34 +25,29 @@ class Counts(NamedTuple):
 
 
 class EraseProposal:
-    """Erases events, and cancels those that are pending. See `Erasure` for the arguments."""
+    """Erases events, and cancels those that are pending.
+
+    Events that were erased before are not counted, but every replica looks for their bytes again.
+    """
 
     sheddable = False
     exclusive = True
     acks = Acks.QUORUM
 
     def __init__(
-        self,
-        offsets: Sequence[int],
-        failures: Sequence[int],
-        copies: bytes,
-        outcome: Callable[[Counts | ChronosError], None],
+        self, erasure: records.Erasure, outcome: Callable[[Counts | ChronosError], None]
     ) -> None:
-        self._offsets = offsets
-        self._failures = failures
-        self._copies = copies
+        self._erasure = erasure
         self._outcome = outcome
         self._counts = Counts(0, 0)
-        self.nbytes = _OVERHEAD + 16 * len(offsets) + 9 * len(failures)
+        self.nbytes = _OVERHEAD + 2 * len(erasure.offsets) + 9 * len(erasure.failures)
 
     def decide(self, staging: Staging) -> Draft | None:
-        new = [offset for offset in self._offsets if staging.state.may_show(offset)]
+        offsets = np.frombuffer(self._erasure.offsets, "<i8").tolist()
+        new = [offset for offset in offsets if staging.state.may_show(offset)]
         pending = [offset for offset in new if staging.event_state(offset) is EventState.PENDING]
         self._counts = Counts(len(new), len(pending))
-        if not (new or self._copies):
-            return None
-        erasure = records.Erasure(np.array(new, "<i8").tobytes(), [*self._failures], self._copies)
-        draft = records.erase(erasure, staging.now_ms, staging.epoch)
+        draft = records.erase(self._erasure, staging.now_ms, staging.epoch)
         if not pending:
             return draft
         staging.cancel(pending)

@@ -5,28 +5,33 @@ The steps are ordered so that nothing brings the bytes back, and a pass may be r
 1. Write a checkpoint, which saves the ERASE records' contents and the outbox as it is now.
 2. Wait for the journal to be trimmed. It holds copies of records, and a replay would restore them.
 3. For each segment with erased bytes, delete its index files and replace it with a blanked copy.
-4. Have the view store drop its old versions of the outbox, and record the progress.
+4. Do the same with the partition's saved tails.
+5. Have the view store drop its old versions of the outbox, and record the progress.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator, Mapping
+from contextlib import closing
 from itertools import chain, islice
 from math import inf
 from typing import Final, TypeVar
 
 import trio
 
-from chronosdb.node.partition.erasing.blanking import Blanking, Step
+from chronosdb.node.partition.erasing.blanking import Blanking, Effects, Step, tail_changes
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.wal import DiskFull, OutOfRange, SegmentCopy, SegmentInfo, WalError
+from chronosdb.wal import DiskFull, Log, OutOfRange, SegmentCopy, SegmentInfo, WalError, layout
 
 logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
+
+#: Separates the name of a partition's directory from the time of a saved tail.
+TAIL: Final = ".tail-"
 
 _PAUSE_S: Final = 0.001
 _RETRY_S: Final = 60.0
@@ -59,6 +64,7 @@ class Remover:
         self._save = save
         self._delay_ms = delay_ms
         self._name = name
+        self._topic = name.rpartition("/")[0]
         self._retry_s = -inf
         #: The oldest unfinished erasure's time, and when it is due even if the clock is set back.
         self._latest: tuple[int, float] | None = None
@@ -93,16 +99,16 @@ class Remover:
         if not log.has_space():
             raise DiskFull("the disk is full: free some space")
         redone, goal_lsn = erasures.redone, erasures.end_lsn
-        unrelayed = {target: queue[0][0] for target, queue in state.outbox.queues.items()}
-        held = state.producers.first_lsns()
+        effects, applied_lsn = Effects.of(state), state.applied_lsn
         await self._save()
         jobs = erasures.saved_jobs()
-        blanking = await self._run(Blanking, log, state.carried, jobs, unrelayed, held)
+        blanking = await self._run(Blanking, log, state.carried, jobs, effects, applied_lsn)
         await self._loop.wait_for_trim()
         if blanking.end_lsn is not None:
             await self._run_steps(blanking.locate())
             for segment in log.segments():
                 await self._rewrite(segment, blanking.changes(segment), building)
+            await self._run_steps(self._blank_tails(blanking.digests))
         await self._run(state.drop_old_outboxes)
         end_lsn = blanking.end_lsn or goal_lsn
         if redone == erasures.redone:
@@ -130,6 +136,22 @@ class Remover:
             finally:
                 with trio.CancelScope(shield=True):
                     await self._run(copy.close)
+
+    def _blank_tails(self, digests: Mapping[bytes, int]) -> Iterator[None]:
+        """Blank the copies of records that this replica has truncated. Does blocking I/O."""
+        disk, directory = self._log.disk, self._log.directory
+        prefix, parent = layout.base_name(directory) + TAIL, layout.parent(directory)
+        for name in disk.listdir(parent) if digests else ():
+            if not name.startswith(prefix):
+                continue
+            path, log = layout.join(parent, name), self._log
+            with closing(Log.open(disk, path, log.options, log_id=log.log_id)) as tail:
+                for segment in tail.segments():
+                    steps = tail_changes(tail, segment, self._topic, digests, tail.start_lsn)
+                    if first := next(filter(None, steps), None):
+                        with closing(tail.copy_segment(segment.start.lsn)) as copy:
+                            yield from _build(copy, chain([first], steps))
+                            tail.install(copy)
 
     async def _run_steps(self, steps: Iterator[T | None]) -> T | None:
         """Run steps in a thread up to the first that has a result, and return that."""

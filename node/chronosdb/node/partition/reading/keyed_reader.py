@@ -40,14 +40,21 @@ class KeyedReader(GroupReader):
         if run is None:
             return False
         keys: list[bytes | None] = []
+        expiries: dict[int, int] = {}
         start, stop = run
         while start < stop and (loaded := self._keys.find([Grant(start, stop, 1)], stop)):
             for stored, low, high in loaded.slices:
+                if stored.batch.expiry_len:
+                    times = enumerate(
+                        map(stored.batch.expires, range(low, high)), run[0] + len(keys)
+                    )
+                    expiries.update((at, time_ms) for at, time_ms in times if time_ms is not None)
                 keys += map(stored.batch.key, range(low, high))
             start = run[0] + len(keys)
         self._keys.release()
         if keys:
             self._queue.add_keys(run[0], keys)
+            self._queue.add_expiries(expiries)
         return bool(keys)
 
     def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:

@@ -7,17 +7,23 @@ without headers and payload. In the log it has the flag, and zeros in place of b
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
+from typing import TypeVar
 
 import numpy as np
+from msgspec.structs import replace
 
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Slice, page_of
+from chronosdb.node.partition.stored.relay_records import Entry
 from chronosdb.sched import PendingSet
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.batch import ERASED
+from chronosdb.wire.effects import Verb
 from chronosdb.wire.letters import SUFFIX
+
+E = TypeVar("E", bound=Entry)
 
 
 def rows_among(members: PendingSet, offsets: Int64s) -> list[int]:
@@ -65,6 +71,21 @@ def _emptied(batch: EventBatch, rows: set[int]) -> EventBatch:
 def flagged(batch: EventBatch) -> list[int]:
     """Return the indices of the events that were stored with the ERASED flag."""
     return [i for i, flags in enumerate(batch.flags) if flags & ERASED == ERASED]
+
+
+def rows_of_keys(batch: EventBatch, topic: str, digests: Container[bytes]) -> list[int]:
+    """Return the indices of the events of a topic whose `key_digest` is among `digests`."""
+    return [i for i, key in enumerate(batch.keys()) if key and key_digest(topic, key) in digests]
+
+
+def without_keys(entry: E, digests: Container[bytes]) -> E:
+    """Return an outbox entry in which the publishes of some keys are blanked."""
+    if not entry.verbs:
+        return entry
+    batch = EventBatch(entry.batch)
+    rows = rows_of_keys(batch, entry.target.topic, digests)
+    rows = [i for i in rows if entry.verbs[i] <= Verb.REPLACE]
+    return replace(entry, batch=batch.blanked(rows)) if rows else entry
 
 
 def key_digest(topic: str, key: bytes) -> bytes:

@@ -52,10 +52,13 @@ class Keep(msgspec.Struct, frozen=True, array_like=True):
     end: int
     #: The size of all that the compaction wrote.
     nbytes: int
-    #: When the oldest tombstone that it kept fired, if there is one.
+    #: When a compaction first met the oldest tombstone that it kept, if there is one.
     tombstone_ms: int | None
     #: The i64 columns of `Rows`.
     columns: bytes
+    #: Only in the first record: ascending positions, each with a time by which a compaction had met
+    #: the tombstones below it.
+    met: list[tuple[int, int]] = []
 
     @property
     def rows(self) -> Rows:
@@ -63,7 +66,9 @@ class Keep(msgspec.Struct, frozen=True, array_like=True):
 
     def draft(self, ts_ms: int, epoch: int) -> Draft:
         """Build the record."""
-        return Draft(Kind.KEEP, ts_ms, (msgspec.msgpack.encode(self),), epoch=epoch)
+        fields = msgspec.structs.astuple(self)
+        body = msgspec.msgpack.encode(fields if self.met else fields[:-1])
+        return Draft(Kind.KEEP, ts_ms, (body,), epoch=epoch)
 
 
 _decode: Final = msgspec.msgpack.Decoder(Keep).decode

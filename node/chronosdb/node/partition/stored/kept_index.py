@@ -7,7 +7,9 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 import msgspec
+import numpy as np
 
+from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.keep import ENDED, Rows, read_keep
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.sched import PendingSet
@@ -97,6 +99,23 @@ class KeptIndex(View):
         if i == len(parts):
             return None
         return read_keep(self._log.read(parts[i].lsn)).rows, parts[i].stop
+
+    def tombstones_met(self) -> list[tuple[int, int]]:
+        """Return `Keep.met` of the last compaction. Does blocking I/O."""
+        if not self.last.parts:
+            return []
+        # Without that list, only the last compaction is known to have met them.
+        return read_keep(self._log.read(self.last.parts[0].lsn)).met or [
+            (self.end, self.last.ts_ms)
+        ]
+
+    def positions_of(self, offsets: Int64s) -> list[int]:
+        """Return the positions of the kept events among `offsets`. Does blocking I/O."""
+        found, position = list[int](), 0
+        while (part := self.read(position)) is not None:
+            rows, position = part
+            found += rows.positions[np.isin(rows.offsets, offsets)].tolist()
+        return found
 
     def first_since(self, time_ms: int) -> tuple[int, int] | None:
         """Return the position and time of the first kept event that fired at `time_ms` or later."""

@@ -96,6 +96,8 @@ class SettleReason(IntEnum):
     EXPIRED = 2
     PURGED = 3
     WITHDRAWN = 4
+    #: Withdrawn after it had run.
+    STOPPED = 5
 
 
 class RetryRow(NamedTuple):
@@ -136,10 +138,12 @@ class Erasure(msgspec.Struct, frozen=True, array_like=True):
     """The body of an ERASE record: what readers must not see, and each replica must remove."""
 
     offsets: bytes
-    #: The LSNs of those events' FAILURE records.
+    #: The LSNs of those events' FAILURE records, for replicas of 0.3.0. Later ones scan the log.
     failures: list[int]
     #: The `key_digest` of the effects to remove from earlier ENQUEUE records, or empty.
     copies: bytes
+    #: Whether that includes the effects that still wait, which are then never applied.
+    waiting: bool = False
 
 
 class Retries(msgspec.Struct, frozen=True, array_like=True):
@@ -297,7 +301,8 @@ def receipt(token: bytes, result: int, ts_ms: int, epoch: int) -> Draft:
 
 def erase(erasure: Erasure, ts_ms: int, epoch: int) -> Draft:
     """Build an ERASE record."""
-    return _draft(Kind.ERASE, erasure, ts_ms, epoch)
+    fields = msgspec.structs.astuple(erasure)
+    return _draft(Kind.ERASE, fields if erasure.waiting else fields[:-1], ts_ms, epoch)
 
 
 def atomic(drafts: Sequence[Draft]) -> Draft:

@@ -3,6 +3,9 @@
 It deletes old segments as retention does, and adds the survivors to the events that are carried. Their
 positions are restated in KEEP records. A pass always deletes the previous pass's copies, so the log
 holds no stale ones.
+
+A tombstone's time starts at the first pass that meets it, which is the one that removes its key's
+values. A reader that saw one of those therefore has that long to reach the tombstone.
 """
 
 from __future__ import annotations
@@ -42,6 +45,8 @@ _STEP_BYTES: Final = 4 * 1024 * 1024
 #: Keys are compared as they are until there are this many events or bytes; then by their digests.
 _PLAIN_EVENTS: Final = 4 * _STEP_EVENTS
 _PLAIN_BYTES: Final = 8 * 1024 * 1024
+#: The passes whose times are kept for their tombstones. Beyond that, some are kept a little longer.
+_DATES_MAX: Final = 64
 #: What a survivor takes besides its id and body: its rows in a CARRY and a KEEP record.
 _OVERHEAD: Final = 49 + ROW_BYTES
 
@@ -52,6 +57,8 @@ _ROW: Final = np.dtype(
     ]
 )
 _Table: TypeAlias = NDArray[Any]
+#: See `Keep.met`.
+_Met: TypeAlias = list[tuple[int, int]]
 
 
 def is_due(
@@ -93,8 +100,9 @@ def _is_overdue(kept: KeptIndex, end: Point, limits: RetentionLimits, now_ms: in
 class Survivors:
     """The events below position `end` that a compaction keeps."""
 
-    def __init__(self, table: _Table, end: int) -> None:
+    def __init__(self, table: _Table, end: int, met: _Met) -> None:
         self._table = table
+        self._met = met
         self._end = end
         self.offsets = table["offsets"].copy()
 
@@ -123,21 +131,25 @@ class Survivors:
                 stop = at + sum(page.batch.count for page in pages)
                 await events.in_thread(partial(newest.add, rows.part(at, stop), pages))
                 at = stop
-        table = await events.in_thread(lambda: _within(newest.table(), limits, now_ms))
-        return cls(table, max(cut.position, state.kept.end))
+        end = max(cut.position, state.kept.end)
+        met = [*await events.in_thread(state.kept.tombstones_met), (end, now_ms)]
+        table = await events.in_thread(lambda: _within(newest.table(), limits, met, now_ms))
+        return cls(table, end, _thinned(met, table["positions"][table["is_tombstone"]]))
 
-    def records(self, carried_bytes: int, record_bytes: int) -> Iterator[Keep]:
-        """Yield the bodies of the KEEP records, given the size of the pass's CARRY records."""
+    def records(self, carried_bytes: int, record_bytes: int, *, dated: bool) -> Iterator[Keep]:
+        """Yield the bodies of the KEEP records, given the size of the pass's CARRY records.
+
+        Unless they may be `dated`, the next pass takes this one for the first to meet each tombstone.
+        """
         table, start = self._table, 0
-        tombstones = table["fired_ms"][table["is_tombstone"]][:1].tolist()
-        details = self._end, carried_bytes + ROW_BYTES * len(table), min(tombstones, default=None)
+        since_ms = min((time_ms for _, time_ms in self._met), default=None)
+        details = self._end, carried_bytes + ROW_BYTES * len(table), since_ms
         size = max(1, min(ROWS_MAX, record_bytes // 2 // ROW_BYTES))
         for at in range(0, max(1, len(table)), size):
             some = table[at : at + size]
             stop = table["positions"].item(at + size) if at + size < len(table) else self._end
-            yield Keep(
-                start, stop, *details, b"".join([some[name].tobytes() for name in Rows._fields])
-            )
+            columns = b"".join([some[name].tobytes() for name in Rows._fields])
+            yield Keep(start, stop, *details, columns, self._met if dated and not at else [])
             start = stop
 
 
@@ -237,12 +249,23 @@ def _latest(tables: Sequence[_Table]) -> _Table:
     return table[is_last]
 
 
-def _within(table: _Table, limits: RetentionLimits, now_ms: int) -> _Table:
+def _within(table: _Table, limits: RetentionLimits, met: _Met, now_ms: int) -> _Table:
     """Drop expired tombstones and what retention deletes; return the rest in position order."""
-    table = table[~table["is_tombstone"] | (table["fired_ms"] > now_ms - limits.tombstone_ms)]
+    expired = [stop for stop, time_ms in met if time_ms <= now_ms - limits.tombstone_ms]
+    table = table[~table["is_tombstone"] | (table["positions"] >= max(expired, default=0))]
     if limits.ms:
         table = table[table["fired_ms"] > now_ms - limits.ms]
     table = table[table["positions"].argsort()]
     if limits.nbytes:
         table = table[table["nbytes"][::-1].cumsum()[::-1] <= limits.nbytes]
     return table
+
+
+def _thinned(met: _Met, tombstones: NDArray[np.int64]) -> _Met:
+    """Keep the passes that first met some of the `tombstones`, and at most `_DATES_MAX` of them."""
+    counts = np.diff(tombstones.searchsorted([stop for stop, _ in met]), prepend=0)
+    met = list(compress(met, counts.tolist()))
+    while len(met) > _DATES_MAX:
+        # The next pass takes over the tombstones of the one that is dropped.
+        del met[min(range(1, len(met) - 1), key=lambda i: met[i + 1][1] - met[i - 1][1])]
+    return met

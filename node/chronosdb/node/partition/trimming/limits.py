@@ -17,7 +17,7 @@ class RetentionLimits:
     required_group: str | None = None
     #: Whether the last event of each key is kept. `ms` and `nbytes` then apply to those events.
     compacts: bool = False
-    #: The age at which compaction drops a tombstone.
+    #: How long compaction keeps a tombstone, from the first pass that meets it.
     tombstone_ms: int = 24 * 3_600_000
     #: Whether events go regardless of the offsets that Kafka groups have committed.
     ignores_offsets: bool = False

@@ -142,6 +142,8 @@ class LogTrimmer:
         self._carried: deque[tuple[int, float, PendingSet]] = deque()
         #: Whether the cluster has feature level 2, as of the running pass.
         self._upgraded = False
+        #: The same for level 3.
+        self._dated = False
         #: Up to here, the open segment holds only restated live state.
         self._restated_lsn = 0
         #: When the last pass began; None if there was none under the present settings.
@@ -176,12 +178,14 @@ class LogTrimmer:
         """Abort the running retention pass at its next step."""
         self._stopping = True
 
-    async def run(self, now_ms: int, *, upgraded: bool = True) -> None:
+    async def run(self, now_ms: int, *, upgraded: bool = True, dated: bool = True) -> None:
         """Delete the segments that are past retention. After a failure, the next call retries.
 
-        Segments are sealed early only if the cluster is `upgraded` to feature level 2.
+        Segments are sealed early only if the cluster is `upgraded` to feature level 2, and
+        tombstones are `dated` from level 3 on.
         """
         async with self.passing:
+            self._dated = dated
             self._outdated, self._upgraded, self.checked_ms = False, upgraded, now_ms
             self._checked_lsn = self._log.end_lsn
             try:
@@ -399,7 +403,7 @@ class LogTrimmer:
         if survivors is not None:
             if state.deleted_below:  # Survivors outlive their FIRE records.
                 await self._write(partial(log_start, state.deleted_below, self._check_running))
-            for body in survivors.records(nbytes, self._record_bytes):
+            for body in survivors.records(nbytes, self._record_bytes, dated=self._dated):
                 await self._write(partial(keep, body))
         elif state.kept:
             await self._write(partial(keep, Keep(0, 0, ENDED, 0, None, b"")))

@@ -62,13 +62,14 @@ class Erasures(View):
             return None
         return self._waiting[0][1] if self._waiting else 0
 
-    def apply(self, record: Record) -> None:
-        """Apply an ERASE record."""
+    def apply(self, record: Record) -> records.Erasure:
+        """Apply an ERASE record, and return its body."""
         job = Job(record.next_lsn, record.ts_ms, records.read_erasure(record))
         self.add(np.frombuffer(job.erasure.offsets, np.int64))
         self.end_lsn = job.end_lsn
         self._fresh.append(job)
         self._waiting.append(job[:2])
+        return job.erasure
 
     def add(self, offsets: Int64s) -> None:
         """Note that events are erased."""

@@ -9,7 +9,8 @@ from typing import Final
 import msgspec
 
 from chronosdb.node.partition.stored import relay_records
-from chronosdb.node.partition.stored.records import Kind
+from chronosdb.node.partition.stored.erased import without_keys
+from chronosdb.node.partition.stored.records import Erasure, Kind
 from chronosdb.node.partition.stored.relay_records import (
     NO_SERIAL,
     Entry,
@@ -121,6 +122,13 @@ class Outbox(View):
             self.queues.setdefault(entry.target, deque()).append((serial, entry))
             self._count(entry, 1)
             self.on_added(entry.target)
+
+    def erase(self, erasure: Erasure) -> None:
+        """Blank the queued publishes of an erased key, so that their targets skip them."""
+        for queue in self.queues.values() if erasure.waiting else ():
+            for _ in range(len(queue)):
+                serial, entry = queue.popleft()
+                queue.append((serial, without_keys(entry, {erasure.copies})))
 
     def _remove(self, target: LogName, last: Serial) -> None:
         queue = self.queues.get(target)

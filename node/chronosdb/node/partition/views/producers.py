@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from math import inf
 from typing import Final
 
 import msgspec
@@ -72,6 +73,11 @@ class Producers(View):
         self._released = [one for one in self._released if any(has(*last) for last in one.last)]
         self._prune_at = 2 * len(self._released) + 16
         return self._released
+
+    def unfinished(self) -> list[tuple[bytes, int, float]]:
+        """List the key, first LSN and commit LSN of each transaction that is open or being relayed."""
+        found = [(one.key, one.first_lsn, one.last[0][1].end_lsn) for one in self.released()]
+        return [*found, *((key, held.spans[0][0], inf) for key, held in self.held.items())]
 
     def first_lsns(self) -> dict[bytes, int]:
         """Return, by key, the LSN from which HOLD records are needed to rebuild this state."""

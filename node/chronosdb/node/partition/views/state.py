@@ -238,7 +238,7 @@ class PartitionState:
                 self.timers.move(records.read_due(record))
                 self.moved_lsn = record.next_lsn
             case Kind.ERASE:
-                self.erasures.apply(record)
+                self.outbox.erase(self.erasures.apply(record))
                 self.index.on_change()
             case Kind.RECEIPT:
                 receipt = records.read_receipt(record)

@@ -7,7 +7,7 @@ written to the log first wins.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Final, Literal
+from typing import Final, Literal, NamedTuple
 
 import numpy as np
 
@@ -18,8 +18,10 @@ from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.wal import Draft
+from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.routing import is_named_by
 
 Change = Literal["cancelled", "rescheduled", "already_fired", "not_found"]
 #: Receives the result once it is durable.
@@ -28,26 +30,47 @@ ChangeOutcome = Callable[[Change | ChronosError], None]
 _OVERHEAD: Final = 128
 
 
+class _Stored(NamedTuple):
+    """The fields of an event that decide whether it may be changed."""
+
+    key: bytes | None
+    expires_ms: int | None
+
+    @classmethod
+    def of(cls, batch: EventBatch, row: int) -> _Stored:
+        return cls(batch.key(row), batch.expires(row))
+
+
 class ChangeProposal:
-    """Reschedules an event by id, or cancels it if `due_ms` is None."""
+    """Reschedules an event by id, or cancels it if `due_ms` is None.
+
+    An erased event is not found, and neither is one that `key` may not name.
+    """
 
     sheddable = False
     exclusive = False
     acks = Acks.QUORUM
     nbytes = _OVERHEAD
 
-    def __init__(self, message_id: bytes, due_ms: int | None, outcome: ChangeOutcome) -> None:
+    def __init__(
+        self,
+        message_id: bytes,
+        due_ms: int | None,
+        outcome: ChangeOutcome,
+        key: bytes | None = None,
+    ) -> None:
         self._message_id = message_id
+        self._key = key
         self._due_ms = due_ms
         self._outcome = outcome
         self._change: Change = "not_found"
-        #: The expiry of the event at an offset, once it was read from disk.
-        self._expiries: dict[int, int | None] = {}
+        #: The event at an offset, once it was read from disk.
+        self._read: dict[int, _Stored] = {}
 
     def decide(self, staging: Staging) -> Draft | None:
         """Build the CANCEL or MOVE record. Raises InvalidArgument for a disallowed due time."""
         offset = self._offset(staging)
-        if offset is None:
+        if offset is None or not self._may_find(staging, offset):
             self._change = "not_found"
             return None
         event_state = staging.event_state(offset)
@@ -75,16 +98,21 @@ class ChangeProposal:
             return known[0]
         return staging.state.dedup.last(self._message_id)
 
-    def _expiry(self, staging: Staging, offset: int) -> int | None:
-        """Return when the event expires. Raises ReadNeeded if it must first be read from disk."""
-        if offset in self._expiries:
-            return self._expiries[offset]
+    def _may_find(self, staging: Staging, offset: int) -> bool:
+        if not staging.state.may_show(offset):
+            return False
+        return self._key is None or is_named_by(self._stored(staging, offset).key, self._key)
+
+    def _stored(self, staging: Staging, offset: int) -> _Stored:
+        """Return the event's fields. Raises ReadNeeded if it must first be read from disk."""
+        if offset in self._read:
+            return self._read[offset]
         if (stored := staging.in_memory(offset)) is not None:
-            return stored.batch.expires(offset - stored.start)
+            return _Stored.of(stored.batch, offset - stored.start)
 
         async def read() -> None:
             event = await staging.events.one(offset)
-            self._expiries[offset] = event.stored.batch.expires(event.start)
+            self._read[offset] = _Stored.of(event.stored.batch, event.start)
 
         raise ReadNeeded(read)
 
@@ -97,7 +125,7 @@ class ChangeProposal:
         if due_ms == NOW:
             due_ms = staging.now_ms
         staging.limits.check_due(due_ms, staging.now_ms)
-        check_reschedule(self._expiry(staging, offset), due_ms)
+        check_reschedule(self._stored(staging, offset).expires_ms, due_ms)
         self._change = "rescheduled"
         staging.move(offset, due_ms)
         due = Due(np.array([due_ms], np.int64), np.array([offset], np.int64))

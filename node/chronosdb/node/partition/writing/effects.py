@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, TypeAlias
 
 import numpy as np
 
-from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.changes import check_reschedule
@@ -18,6 +20,7 @@ from chronosdb.wire.batch import NOW
 from chronosdb.wire.effects import Effects, Verb
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, ids_taken
 from chronosdb.wire.event import check_expiry
+from chronosdb.wire.routing import is_named_by
 
 #: Bytes of fixed columns per event (see `chronosdb.wire.batch`).
 _ROW_BYTES: Final = 20
@@ -26,6 +29,13 @@ _ROW_BYTES: Final = 20
 #: Results of disk reads, by the effect's index and the existing event's offset. A proposal keeps
 #: them from one `decide` call to the next.
 Reads: TypeAlias = dict[tuple[int, int], Existing]
+
+
+def enqueue(staging: Staging, entries: Sequence[relay_records.Entry]) -> list[Draft]:
+    """Build the record, if any, that queues effects for other partitions. Raises Overloaded."""
+    for entry in entries:
+        staging.state.outbox.check_capacity(entry.target)
+    return [relay_records.enqueue(entries, staging.now_ms, staging.epoch)] if entries else []
 
 
 class EffectPlan:
@@ -48,7 +58,11 @@ class EffectPlan:
         self.rejected: dict[int, ChronosError] = {}
         known = staging.find(self._ids) or [None] * len(self._ids)
         self._read_existing(known)
+        # An erasure blanks the effects that still wait for this partition.
+        erased = set(flagged(self._batch)) if self._batch.has_targeted else ()
         for i, offset in enumerate(known):
+            if i in erased:
+                continue
             try:
                 self._apply(i, self._new_ids.get(self._ids[i], offset))
             except (Conflict, InvalidArgument) as error:
@@ -105,13 +119,16 @@ class EffectPlan:
                 raise ids_taken([self._ids[i].decode(errors="replace")])
             if duplicate:
                 return
+        is_pending = offset is not None and self._is_pending(offset)
+        if offset is not None and is_pending and not self._may_change(i, offset):
+            return
         if verb <= Verb.REPLACE:
             staging.limits.check_due(due_ms, staging.now_ms)
             if (expires_ms := self._batch.expires(i)) is not None:
                 check_expiry(expires_ms, due_ms)
             self._new_ids[self._ids[i]] = self._first_offset + len(self._new)
             self._new.append(i)
-        if offset is None or not self._is_pending(offset):
+        if offset is None or not is_pending:
             return
         if verb == Verb.RESCHEDULE:
             staging.limits.check_due(due_ms, staging.now_ms)
@@ -119,6 +136,25 @@ class EffectPlan:
             self._moved[offset] = due_ms
         else:
             self._cancelled.add(offset)
+
+    def _may_change(self, i: int, offset: int) -> bool:
+        """Tell whether effect `i` has the key of a pending event. Raises Conflict for a replacement.
+
+        The id of a replacement would no longer lead to another key's event, so that cannot stay.
+        """
+        if (key := self._batch.key(i)) is None:
+            return True
+        stored_key = self._existing(i, offset).key
+        if self._verbs[i] != Verb.REPLACE:
+            return is_named_by(stored_key, key)
+        if stored_key not in {None, key}:
+            name = self._ids[i].decode(errors="replace")
+            raise Conflict(
+                f"cannot replace event {name!r}, because it is pending under another key: give each"
+                " key's event an id of its own",
+                details=ids_taken([name]).details,
+            )
+        return True
 
     def _is_pending(self, offset: int) -> bool:
         if offset in self._cancelled:
@@ -137,13 +173,18 @@ class EffectPlan:
     def _compare(self, i: int, batch: EventBatch, row: int) -> Existing:
         return Existing.of(self._batch, i, batch, row)
 
+    def _needs_content(self, i: int, offset: int) -> bool:
+        """Tell whether a change depends on the key or the expiry of the event that has its id."""
+        is_checked = self._verbs[i] == Verb.RESCHEDULE or self._batch.key_len[i] > 0
+        return is_checked and self._is_pending(offset)
+
     def _read_existing(self, known: list[int | None]) -> None:
         """Raise one ReadNeeded for all the existing events that are needed and not in memory."""
         cold = [
             (i, offset)
             for i, offset in enumerate(known)
             if offset is not None
-            and self._verbs[i] in {Verb.PUBLISH, Verb.RESCHEDULE}
+            and (self._verbs[i] == Verb.PUBLISH or self._needs_content(i, offset))
             and (i, offset) not in self._reads
             and self._staging.in_memory(offset) is None
         ]

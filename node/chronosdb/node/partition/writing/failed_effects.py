@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from hashlib import blake2b
 from typing import Final
 
+from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.relay_records import Entry, entries_of
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.batch import NOW, RELATIVE
@@ -28,8 +29,11 @@ def dead_letters(
     """Return outbox entries that publish failed effects to their target's dead-letter topic.
 
     `reasons` maps the index of each failed effect to its error. The letters' ids derive from
-    `origin`, which must identify `effects`.
+    `origin`, which must identify `effects`. An erased effect gets no letter.
     """
+    if reasons and effects.batch.has_targeted:
+        erased = set(flagged(effects.batch))
+        reasons = {i: reason for i, reason in reasons.items() if i not in erased}
     if not reasons:
         return []
     batch, rows = effects.batch, []

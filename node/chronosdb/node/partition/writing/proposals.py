@@ -312,7 +312,9 @@ def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
 
 
 def withdraw(
-    everywhere: RunSet, by_group: Sequence[tuple[str, GroupState, RunSet]], outcome: Outcome
+    everywhere: RunSet,
+    by_group: Sequence[tuple[str, GroupState, SettleReason, RunSet]],
+    outcome: Outcome,
 ) -> WriteProposal:
     """Build a proposal that withdraws positions from all groups, and from each one given."""
 
@@ -320,13 +322,13 @@ def withdraw(
         when = staging.now_ms, staging.epoch
         parts = [records.withdraw(everywhere, *when)] if everywhere else []
         parts += [
-            records.settle(name, SettleReason.WITHDRAWN, runs, *when)
-            for name, state, runs in by_group
+            records.settle(name, reason, runs, *when)
+            for name, state, reason, runs in by_group
             if staging.is_current(name, state)
         ]
         return records.atomic(parts) if parts else None
 
-    nbytes = sum(4 * _OVERHEAD + 16 * len(runs) for _, _, runs in by_group)
+    nbytes = sum(4 * _OVERHEAD + 16 * len(runs) for *_, runs in by_group)
     return WriteProposal(draft, outcome, _OVERHEAD + 16 * len(everywhere) + nbytes)
 
 

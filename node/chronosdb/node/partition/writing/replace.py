@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from typing_extensions import override
 
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.relay_records import Entry
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.effects import EffectPlan
+from chronosdb.node.partition.writing.effects import EffectPlan, Reads, enqueue
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome, PublishProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
@@ -22,10 +25,18 @@ class ReplaceProposal(PublishProposal):
     """
 
     def __init__(
-        self, batch: EventBatch | SingleEvent, outcome: PublishOutcome, acks: Acks, token: bytes
+        self,
+        batch: EventBatch | SingleEvent,
+        outcome: PublishOutcome,
+        acks: Acks,
+        token: bytes,
+        elsewhere: Sequence[Entry] = (),
     ) -> None:
         super().__init__(batch, outcome, acks)
         self._token = token
+        #: Cancels of the events that a Kafka producer placed in other partitions.
+        self._elsewhere = elsewhere
+        self._reads: Reads = {}
 
     @override
     def decide(self, staging: Staging) -> Draft | None:
@@ -33,8 +44,10 @@ class ReplaceProposal(PublishProposal):
             self._placement = Placement(first_offset)
             return None
         verbs = bytes([Verb.REPLACE]) * self._batch.count
-        plan = EffectPlan(staging, Effects(verbs, self._batch), {})
+        plan = EffectPlan(staging, Effects(verbs, self._batch), self._reads)
         plan.check()
+        relayed = enqueue(staging, self._elsewhere)
+        staging.has_effects |= bool(relayed)
         self._placement = Placement(staging.next_offset)
         receipt = staging.add_receipt(self._token, staging.next_offset)
-        return records.atomic([*plan.stage(), receipt])
+        return records.atomic([*plan.stage(), *relayed, receipt])

@@ -39,13 +39,16 @@ class Existing(NamedTuple):
 
     same_content: bool
     same_due: bool
-    #: That of the stored event.
+    #: Those of the stored event.
     expires_ms: int | None
+    key: bytes | None
 
     @classmethod
     def of(cls, published: EventBatch, i: int, stored: EventBatch, row: int) -> Existing:
         same_due = published.due[i] == stored.due[row]
-        return cls(published.same_content(i, stored, row), same_due, stored.expires(row))
+        return cls(
+            published.same_content(i, stored, row), same_due, stored.expires(row), stored.key(row)
+        )
 
 
 class Staging(Struct):

@@ -23,7 +23,7 @@ from chronosdb.node.partition.stored.relay_records import (
     leading,
 )
 from chronosdb.node.partition.writing.acks import Acks
-from chronosdb.node.partition.writing.effects import EffectPlan, Reads
+from chronosdb.node.partition.writing.effects import EffectPlan, Reads, enqueue
 from chronosdb.node.partition.writing.failed_effects import dead_letters
 from chronosdb.node.partition.writing.offsets import stage_offset
 from chronosdb.node.partition.writing.produce import ProducedBatch
@@ -113,9 +113,7 @@ class _EffectsProposal(Generic[T]):
         self, staging: Staging, plan: EffectPlan | None, outgoing: Sequence[Entry], limit: int
     ) -> list[Draft]:
         """Stage local and outgoing effects. If this raises, nothing was staged."""
-        for entry in outgoing:
-            staging.state.outbox.check_capacity(entry.target)
-        parts = [relay_records.enqueue(outgoing, staging.now_ms, staging.epoch)] if outgoing else []
+        parts = enqueue(staging, outgoing)
         nbytes = _OVERHEAD + sum(part.nbytes for part in parts) + (plan.nbytes if plan else 0)
         if nbytes > limit:
             raise InvalidArgument(

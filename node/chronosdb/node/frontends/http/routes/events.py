@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -26,7 +27,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.event import check_message_id
-from chronosdb.wire.routing import OUTCOMES, IdSearch
+from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
 from chronosdb.wire.text import quoted
 
 routes: Final = Routes("Events")
@@ -55,9 +56,13 @@ class TargetLookup(Lookup, kw_only=True):
 
 
 class Cancellation(Keyed):
-    """The event's key, if known. `queued` also withdraws a due event that no handler has started."""
+    """The event's key, if known. `queued` also withdraws a due event that no handler has started.
+
+    `retries` does the same, and also stops a retry that waits.
+    """
 
     queued: bool = False
+    retries: bool = False
 
 
 class TargetCancellation(Cancellation, kw_only=True):
@@ -92,7 +97,14 @@ async def cancel_event(
     call: Call, topic: Name, message_id: MessageId, query: Cancellation
 ) -> Changed:
     """Cancel a pending event, or withdraw a `queued` one. The status is 409 if it is too late."""
-    return await _change(call, topic, message_id, query.raw_key(), None, queued=query.queued)
+    session = call.session
+    withdraw = session.withdraw_retries if query.retries else session.withdraw
+    cancel = withdraw if query.queued or query.retries else session.cancel
+    outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
+    if outcome == "already_fired":
+        too_late = "been started" if query.queued or query.retries else "fired"
+        raise _too_late(message_id, f"has already {too_late}", outcome)
+    return Changed(message_id, outcome)
 
 
 @routes.patch(_EVENT)
@@ -101,7 +113,12 @@ async def reschedule_event(
 ) -> Changed:
     """Change a pending event's due time. The status is 409 if it has fired or was cancelled."""
     due = new_due_ms(body.at, body.after, call.now_ms())
-    return await _change(call, topic, message_id, query.raw_key(), NOW if due is None else due)
+    move = partial(call.session.reschedule, due_ms=NOW if due is None else due)
+    outcome = await _change(call, topic, message_id, query.raw_key(), move)
+    if outcome != "rescheduled":
+        reason = "was cancelled" if outcome == "cancelled" else "has already fired"
+        raise _too_late(message_id, reason, outcome)
+    return Changed(message_id, outcome)
 
 
 @routes.get(_EVENT_BY_QUERY, bulk=True)
@@ -178,10 +195,9 @@ async def _change(
     topic: str,
     message_id: str,
     key: bytes | None,
-    due: int | None,
-    *,
-    queued: bool = False,
-) -> Changed:
+    change: Callable[..., Awaitable[Outcome]],
+) -> Outcome:
+    """Apply a change to each match, and return the outcome. Raises NotFound."""
     session, raw_id = call.session, check_message_id(message_id)
     partitions = await call.partitions(Action.CHANGE, topic)
     count, read = len(partitions), Permission(Action.READ, Resource(Kind.TOPIC, topic))
@@ -189,17 +205,16 @@ async def _change(
         targets = [p for p, _ in await _find(call, topic, partitions, message_id, key)]
     else:
         targets = IdSearch(key, raw_id, count).unverified
-    cancel = session.withdraw if queued else session.cancel
-    change = cancel if due is None else partial(session.reschedule, due_ms=due)
-    outcomes = await each(targets, lambda p: call.retry(change, topic, p, raw_id, partitions=count))
-    outcome = min(outcomes, key=OUTCOMES.index, default="not_found")
+    own = partial(change, partitions=count, key=key)
+    outcomes = await each(targets, lambda p: call.retry(own, topic, p, raw_id))
+    outcome: Outcome = min(outcomes, key=OUTCOMES.index, default="not_found")
     if outcome == "not_found":
         raise _unknown(topic, message_id)
-    if outcome not in ({"cancelled", "partly_cancelled"} if due is None else {"rescheduled"}):
-        too_late = "has already been started" if queued else "has already fired"
-        reason = "was cancelled" if outcome == "cancelled" else too_late
-        raise Conflict(f"event {quoted(message_id)} {reason}", details={"outcome": outcome})
-    return Changed(message_id, outcome)
+    return outcome
+
+
+def _too_late(message_id: str, reason: str, outcome: Outcome) -> Conflict:
+    return Conflict(f"event {quoted(message_id)} {reason}", details={"outcome": outcome})
 
 
 def _unknown(topic: str, message_id: str) -> NotFound:

@@ -67,9 +67,13 @@ class Selection(TimeRange):
 
 
 class BulkCancellation(Selection):
-    """A selection of pending events. `queued` adds the due ones that no handler has started."""
+    """A selection of pending events. `queued` adds the due ones that no handler has started.
+
+    `retries` adds those, and the events that wait for a retry.
+    """
 
     queued: bool = False
+    retries: bool = False
 
 
 class Move(Selection):
@@ -131,10 +135,12 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
 @routes.post("/topics/{topic}/cancel")
 async def cancel_events(call: Call, topic: Name, body: BulkCancellation) -> Affected:
     """Cancel the matching pending events. With `dry_run`, only count them."""
-    return await _cancel(call, topic, body, queued=body.queued)
+    return await _cancel(call, topic, body, queued=body.queued, retries=body.retries)
 
 
-async def _cancel(call: Call, topic: str, body: Selection, *, queued: bool) -> Affected:
+async def _cancel(
+    call: Call, topic: str, body: Selection, *, queued: bool = False, retries: bool = False
+) -> Affected:
     partitions, result = await call.partitions(Action.CHANGE, topic), Affected()
     options = _where(call, body) | {"limit": limits.MAX_PAGE_ROWS, "dry_run": body.dry_run}
 
@@ -144,11 +150,12 @@ async def _cancel(call: Call, topic: str, body: Selection, *, queued: bool) -> A
         return done.next
 
     async def withdraw(partition: int, after: WithdrawPlace | None) -> WithdrawPlace | None:
-        done = await call.session.withdraw_where(topic, partition, **options, after=after)
+        method = call.session.withdraw_retries_where if retries else call.session.withdraw_where
+        done = await method(topic, partition, **options, after=after)
         result.count += done.count
         return done.next
 
-    if queued:
+    if queued or retries:
         result.stop_at(await _WITHDRAWING.walk(call, partitions, withdraw, body.cursor))
     else:
         result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
@@ -164,7 +171,7 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     due = new_due_ms(body.at, body.after, now_ms := call.now_ms())
     target, (start, end) = now_ms if due is None else due, body.bounds(now_ms)
     if body.dry_run:
-        return Moved(**asdict(await _cancel(call, topic, body, queued=False)), schedule_ts=target)
+        return Moved(**asdict(await _cancel(call, topic, body)), schedule_ts=target)
     partitions, result = await call.partitions(Action.CHANGE, topic), Moved(schedule_ts=target)
 
     async def move(partition: int, after: Place | None) -> Place | None:

@@ -58,6 +58,12 @@ const WITHDRAW = {
   effect:
     "Groups that have not started an event never get it. One that all have started is skipped.",
 };
+const STOP = {
+  verb: "Stop",
+  done: "Stopped",
+  isFinal: true,
+  effect: "No group retries it, and groups that have not started it never get it.",
+};
 const CANCEL = {
   verb: "Cancel",
   done: "Cancelled",
@@ -255,16 +261,17 @@ const firedTable = (topic, rows) =>
       withdrawButton("Withdraw selected", topic, `The selected events in ${topic}`, ticked),
   );
 
-const withdrawButton = (label, topic, subject, chosen) =>
+/** Return a button that withdraws the `chosen` events, and with `retries` stops their retries. */
+const withdrawButton = (label, topic, subject, chosen, retries = false) =>
   button(
     label,
     (press) =>
       confirm({
-        ...WITHDRAW,
+        ...(retries ? STOP : WITHDRAW),
         noun: "event",
         subject,
         ...eachRow(chosen(press.target), (event) =>
-          request("DELETE", targetOf(topic, event, { queued: true })),
+          request("DELETE", targetOf(topic, event, retries ? { retries } : { queued: true })),
         ),
       }),
     "danger",
@@ -289,6 +296,7 @@ export async function event(params) {
     (await fetchEvent(topic, params, "story").catch(nullIf(409))) ??
     (await fetchEvent(topic, params));
   const isQueued = found.groups?.some(({ state }) => state === "waiting");
+  const isRetrying = found.groups?.some(({ state }) => state === "retrying");
   const tools = actions("", (change) => ({
     subject: `${id} in ${topic}`,
     run: (_resume, fields) => changeOne(topic, found, change(fields)),
@@ -299,6 +307,7 @@ export async function event(params) {
       ["Event in ", link(topic, "events", { topic })],
       found.state === "pending" && tools,
       isQueued && withdrawButton("Withdraw", topic, `${id} in ${topic}`, () => [found]),
+      isRetrying && withdrawButton("Stop retries", topic, `${id} in ${topic}`, () => [found], true),
     ),
     h("div.story", {}, story(topic, found)),
     details(

@@ -29,7 +29,7 @@ const OUTCOMES = {
 const SENTENCES = {
   acked: "The group has handled it.",
   expired: "It expired before the group handled it.",
-  withdrawn: "It was withdrawn before a handler started it.",
+  withdrawn: "It was withdrawn before its next attempt.",
   skipped: "The group started, or was reset, after it fired.",
   finished: "The group has finished with it. The outcome was not recorded.",
 };

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from chronosdb.node.partition.members import Member
+from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.stored.records import FailureNote, pack_runs
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals

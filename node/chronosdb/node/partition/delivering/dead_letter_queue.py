@@ -5,15 +5,30 @@ from __future__ import annotations
 import zlib
 from collections import deque
 from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from typing import Final
 
 import msgspec
 
-from chronosdb.node.partition.dispatcher import DeadLetter
+from chronosdb.wire.messages import ErrorTrace
 
 _BLOCK_LETTERS: Final = 256
 #: Approximate memory of an uncompressed letter, without the text of its reason.
 _LETTER_BYTES: Final = 160
+
+
+@dataclass(frozen=True, slots=True)
+class DeadLetter:
+    """A delivery that used up its attempts."""
+
+    group: str
+    #: The group's incarnation. After a reset, the same position is a different letter.
+    since_ms: int
+    position: int
+    attempts: int
+    reason: str
+    error: ErrorTrace | None = None
+
 
 _decode: Final = msgspec.msgpack.Decoder(list[DeadLetter]).decode
 

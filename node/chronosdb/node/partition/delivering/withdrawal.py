@@ -4,6 +4,8 @@ An event that no group has started is withdrawn *everywhere*, which includes the
 created or reset later. Otherwise it is settled in each group that has not started it. The open
 queues give the events up at once, and a queue that opens before the commit does so when it opens.
 
+A withdrawal may also stop waiting retries. An erasure withdraws everywhere, whatever has started.
+
 Leases are not logged. A new leader, or a reset, therefore cannot tell which earlier events consumers
 still hold, and withdraws none of those for one ack timeout.
 """
@@ -12,13 +14,14 @@ from __future__ import annotations
 
 import math
 from collections.abc import AsyncIterator, Callable, Collection, Iterable
-from contextlib import asynccontextmanager, suppress
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from typing import Final
 
 import trio
 
-from chronosdb.node.partition.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.partition.views.outcomes import Mark, by_group
 from chronosdb.node.partition.views.state import PartitionState
@@ -26,12 +29,13 @@ from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.future import Future
-from chronosdb.sched import GroupQueue, RunSet
-from chronosdb.wire.errors import ChronosError, NotLeader, Overloaded
+from chronosdb.sched import RunSet
+from chronosdb.wire.errors import ChronosError, Overloaded
 
 _RUNS_PER_RECORD: Final = 4096
 #: A group's part of a record, besides its name and its runs.
 _PART_BYTES: Final = 20
+_GIVEN_UP: Final = {SettleReason.WITHDRAWN, SettleReason.STOPPED}
 _WITHOUT_HANDLER: Final = {SettleReason.EXPIRED, SettleReason.PURGED, SettleReason.WITHDRAWN}
 
 
@@ -41,16 +45,24 @@ class Plan:
 
     #: Those that no group has started.
     everywhere: RunSet
-    #: Those that each group gives up now.
-    by_group: dict[str, RunSet] = field(default_factory=dict)
+    #: Those that each group gives up now, by the reason.
+    by_group: dict[tuple[str, SettleReason], RunSet] = field(default_factory=dict)
     #: Those that some group had given up before.
     earlier: RunSet = field(default_factory=RunSet)
 
     @property
     def nbytes(self) -> int:
         """The most that its record takes."""
-        parts = [("", self.everywhere), *self.by_group.items()]
+        parts = [
+            ("", self.everywhere),
+            *((name, runs) for (name, _), runs in self.by_group.items()),
+        ]
         return sum(_PART_BYTES + len(name.encode()) + 16 * len(runs) for name, runs in parts)
+
+    def add(self, name: str, reason: SettleReason, runs: Iterable[Run]) -> None:
+        """Have a group give up some positions."""
+        for run in runs:
+            self.by_group.setdefault((name, reason), RunSet()).add(*run)
 
 
 class Withdrawals:
@@ -85,7 +97,7 @@ class Withdrawals:
             if self._writing is not None:  # Its request was cancelled.
                 await self._writing[1].get()
             try:
-                yield self._dispatcher.held
+                yield self._dispatcher.sender.held
             finally:
                 self._resume()
 
@@ -113,42 +125,73 @@ class Withdrawals:
         for name in sorted(self._state.groups.keys() - exempt):
             fresh = _common(positions, self.untouched(name, edges[0], edges[-1]))
             self._check_leases(name, fresh, ack_timeout_ms(name))
-            if fresh:
-                plan.by_group[name] = fresh
+            plan.add(name, SettleReason.WITHDRAWN, fresh)
             unstarted = RunSet([*fresh, *_unstarted(own.get(name, ()))])
             if start := outcomes.start_of(name):
                 unstarted.add(0, start)
             plan.everywhere = _common(plan.everywhere, unstarted)
-        earlier = (mark[1:3] for mark in marks if mark.tag == SettleReason.WITHDRAWN)
+        earlier = (mark[1:3] for mark in marks if mark.tag in _GIVEN_UP)
         plan.earlier = _common(positions, earlier)
+        return plan
+
+    def stop_retries(self, plan: Plan, name: str, positions: RunSet, ack_timeout_ms: int) -> None:
+        """Add to a plan the retries that wait in a group. Raises Overloaded, as `plan` does."""
+        queue, now_ms = self._dispatcher.queue(name), self._clock.now_ms()
+        following = queue.next_retries if queue else self._state.groups[name].retries.following
+        waiting, due = RunSet(), RunSet()
+        for start, stop in positions:
+            for position, _, due_ms, _ in following(start, stop - start).tolist():
+                if position < stop:
+                    (due if due_ms <= now_ms else waiting).add(position, position + 1)
+        self._check_leases(name, due, ack_timeout_ms)
+        plan.add(name, SettleReason.STOPPED, [*waiting, *due])
+
+    def stop_successor(self, plan: Plan, name: str, position: int, ack_timeout_ms: int) -> None:
+        """Add to a plan a dead letter that was retried for a group, unless it is running."""
+        own = RunSet([(position, position + 1)])
+        fresh = RunSet(self.untouched(name, position, position + 1))
+        self._check_leases(name, fresh, ack_timeout_ms)
+        plan.add(name, SettleReason.STOPPED, fresh)
+        self.stop_retries(plan, name, own, ack_timeout_ms)
+        for mark in self._state.outcomes.marks(position, position + 1):
+            if mark.group == name and mark.tag in _GIVEN_UP:
+                plan.earlier.add(position, position + 1)
+
+    def plan_erasure(self, positions: RunSet, exempt: Collection[str]) -> Plan:
+        """Work out the end of all deliveries of some positions, except in the `exempt` groups."""
+        plan = Plan(positions)
+        for name in sorted(self._state.groups.keys() - exempt):
+            cursor = self._state.groups[name].cursor
+            for run in positions:
+                plan.add(name, SettleReason.WITHDRAWN, cursor.unsettled(*run))
         return plan
 
     async def write(self, plan: Plan) -> None:
         """Carry out a plan that was made since the last `await`, and wait until that is durable."""
         done, groups = Future[ChronosError | None](), self._state.groups
-        queues = {name: self._dispatcher.queue(name) for name in plan.by_group}
+        opened = ((self._dispatcher.queue(name), runs) for (name, _), runs in plan.by_group.items())
+        queues = [(queue, runs) for queue, runs in opened if queue is not None]
 
         def written(error: ChronosError | None) -> None:
-            self._writing = None
-            for name, queue in queues.items():
-                if error is None and queue is not None:
-                    for run in plan.by_group[name]:
-                        queue.commit(*run)
+            self._writing, self._dispatcher.withdrawing = None, RunSet()
+            for queue, runs in queues if error is None else ():
+                for run in runs:
+                    queue.commit(*run)
             self._dispatcher.wake()
             done.set(error)
 
-        parts = [(name, groups[name], runs) for name, runs in plan.by_group.items()]
+        parts = [(name, groups[name], why, runs) for (name, why), runs in plan.by_group.items()]
         self._committer.submit(proposals.withdraw(plan.everywhere, parts, written))
-        self._writing = plan, done
-        for name, queue in queues.items():
-            if queue is not None:
-                _give_up(queue, plan.by_group[name])
+        self._writing, self._dispatcher.withdrawing = (plan, done), plan.everywhere
+        for queue, runs in queues:
+            for start, stop in runs:
+                queue.ack(start, stop, stop)
         self._resume()
         if (error := await done.get()) is not None:
             raise error
 
     def _resume(self) -> None:
-        self._dispatcher.held.clear()
+        self._dispatcher.sender.held.clear()
         self._dispatcher.wake()
 
     def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
@@ -160,22 +203,14 @@ class Withdrawals:
                 f" failover or reset; try again in {math.ceil(left_ms / 1000)} s"
             )
 
-    def _skip_withdrawn(self, name: str) -> None:
+    def _skip_withdrawn(self, group: Group) -> None:
         """Take the withdrawn events out of a new queue."""
-        low, end = self._state.groups[name].cursor.low, self._committer.end_position
-        runs = self._state.outcomes.withdrawn.overlaps(low, end)
-        if self._writing is not None:
-            plan = self._writing[0]
-            runs += [*plan.everywhere, *plan.by_group.get(name, ())]
+        for (name, reason), own in self._writing[0].by_group.items() if self._writing else ():
+            if name == group.name:
+                group.skip(own, reason)
+        runs = self._dispatcher.withdrawn(group.saved.cursor.low, self._committer.end_position)
         for at in range(0, len(runs), _RUNS_PER_RECORD):
-            some = runs[at : at + _RUNS_PER_RECORD]
-            with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
-                self._dispatcher.purge(name, some, SettleReason.WITHDRAWN, lambda _error: None)
-
-
-def _give_up(queue: GroupQueue, runs: Iterable[Run]) -> None:
-    for start, stop in runs:
-        queue.ack(start, stop, stop)
+            group.skip(runs[at : at + _RUNS_PER_RECORD], SettleReason.WITHDRAWN)
 
 
 def _unstarted(own: Collection[Mark]) -> RunSet:

@@ -1,0 +1,445 @@
+"""The dispatcher: delivers a partition's due events to its consumer groups.
+
+It opens and closes the groups, and gives them turns. Their leases exist only in memory, and durable
+state belongs to the committer. The dispatcher gets a turn when events become due, a consumer that
+it waits for can accept more, or an ack deadline passes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.delivering.failures import FailureWriter
+from chronosdb.node.partition.delivering.gate import Gate
+from chronosdb.node.partition.delivering.group import Group, Host, ignore
+from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.sender import Sender
+from chronosdb.node.partition.reading.fetcher import Fetcher
+from chronosdb.node.partition.reading.group_reader import GroupReader
+from chronosdb.node.partition.reading.keyed_reader import KeyedReader
+from chronosdb.node.partition.reading.prefetcher import Prefetcher
+from chronosdb.node.partition.stored.records import Run, SettleReason
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.node.partition.writing.counters import Counters
+from chronosdb.node.partition.writing.proposals import Outcome
+from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.sched import (
+    FairQueue,
+    GroupQueue,
+    KeyedQueue,
+    LookAheadQueue,
+    RetryPolicy,
+    RunSet,
+)
+from chronosdb.wal import CorruptRecord
+from chronosdb.wire.errors import Overloaded
+
+#: How long a reader outside any group is expected back; at least its longest poll.
+_READER_S: Final = 60.0
+#: Smaller backward steps of the clock do not adjust leases and retries.
+_STEP_MS: Final = 1000
+#: The modes that have a queue of their own.
+_QUEUES: Final[dict[str, type[GroupQueue]]] = {"keyed": KeyedQueue, "fair": FairQueue}
+
+
+@dataclass(frozen=True, slots=True)
+class Progress:
+    """A consumer group's current progress in one partition."""
+
+    #: All lower positions are settled.
+    low: int
+    #: The position after the last fired event.
+    end: int
+    #: Fired and not settled.
+    lag: int
+    leased: int
+    #: Failed, and waiting for the next attempt.
+    retrying: int
+    since_ms: int
+    #: Out of attempts, and not in the dead-letter topic yet.
+    dead_letters: int = 0
+    #: Whether deliveries are paused because too many retries, dead letters or keyed events wait.
+    is_paused: bool = False
+    #: Whether a keyed or fair group cannot read the keys of further events.
+    look_ahead_full: bool = False
+
+
+class Dispatcher:
+    """Delivers one partition's events to its consumer groups."""
+
+    def __init__(
+        self,
+        env: Environment,
+        partition: int,
+        *,
+        agenda: Agenda,
+        state: PartitionState,
+        events: Fetcher,
+        committer: Committer,
+        counters: Counters,
+        on_dead_letters: Callable[[Sequence[DeadLetter]], None],
+        on_corruption: Callable[[CorruptRecord], None],
+    ) -> None:
+        self._env = env
+        self._partition = partition
+        self._state = state
+        self._events = events
+        self._agenda = agenda
+        self._on_corruption = on_corruption
+        self._prefetcher = Prefetcher(
+            env.clock,
+            agenda,
+            state.timers,
+            events,
+            is_wanted=self._has_caught_up_reader,
+            spawn=self._start_read,
+        )
+        committer.listeners.append(self._prefetcher.committed)
+        #: Returns the first of the given events, as many as are prefetched or cached.
+        self.in_memory = self._prefetcher.slices
+        self._reader_until_s = 0.0
+        #: The nursery of background reads, while `run` is active.
+        self._nursery: trio.Nursery | None = None
+        self._committer = committer
+        self.failures = FailureWriter(committer)
+        self.sender = Sender(state, committer, events, counters, spawn=self._spawn, turn=self._turn)
+        #: Called with a group that has a new queue, before any delivery from that.
+        self.on_open: Callable[[Group], None] = lambda _group: None
+        #: The positions that are being withdrawn from all groups.
+        self.withdrawing = RunSet()
+        self._host = Host(
+            partition,
+            committer,
+            self.failures,
+            self._now_ms,
+            env.clock.now_ms,
+            env.random.random,
+            self.wake,
+            on_dead_letters,
+            self.withdrawn,
+        )
+        self._groups: dict[str, Group] = {}
+        #: The groups at startup. Their members may hold deliveries from an earlier leader.
+        self._recovered = dict(state.groups)
+        #: The groups that have members or leases. A turn visits no others.
+        self._active: dict[str, Group] = {}
+        self._seen_ms = 0  # the previous clock reading
+        self._stopping = False
+        #: False when another node may be leading. Checked on every turn, because a paused process
+        #: receives no notification. Call `wake` when the result changes.
+        self.may_send: Callable[[], bool] = lambda: True
+
+    def stop(self) -> None:
+        """Stop delivering. Leases exist only in memory and are dropped."""
+        self._stopping = True
+        for group in self._groups.values():
+            group.close()
+
+    def wake(self) -> None:
+        """Make the dispatcher check for deliverable events."""
+        if self._active:
+            self._agenda.soon(self._turn)
+
+    def open_group(self, name: str, policy: RetryPolicy, *, mode: str = "shared") -> None:
+        """Start delivering to a consumer group that already exists in this partition.
+
+        If delivery has already started, only update the group's retry policy.
+        """
+        group = self._groups.get(name)
+        if group is None or group.mode != mode:
+            if group is not None:
+                group.close()
+            saved = self._state.groups[name]
+            queue = _QUEUES.get(mode, GroupQueue)(policy, saved.cursor, saved.retries)
+            now_ms = self._env.clock.now_ms()
+            # The retries may have been saved while a clock was ahead.
+            if self._committer.last_ts_ms > now_ms:
+                queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
+            group = Group(self._host, name, saved, queue, self._reader(queue), policy, mode=mode)
+            group.is_recovered = self._recovered.get(name) is saved
+            self._groups[name] = group
+            self._active.pop(name, None)
+            # Each replica applies retention on its own, so the previous leader may have had these.
+            if saved.cursor.low < (first := self._state.first_position):
+                group.skip([(0, first)], SettleReason.PURGED)
+            self.on_open(group)
+        else:
+            group.set_policy(policy)
+
+    def set_policy(self, policy: RetryPolicy) -> None:
+        """Set every group's retry policy. Existing leases and retries keep their deadlines."""
+        for group in self._groups.values():
+            group.set_policy(policy)
+
+    def steer(self, name: str, settings: Mapping[str, int], gate: Gate | None) -> None:
+        """Give an open group its own retry settings, and the gate that pauses or limits it."""
+        group = self._groups.get(name)
+        if group is None or self._stopping:
+            return
+        group.settings, group.gate = settings, gate
+        group.set_policy(group.policy)
+        if gate is not None:
+            gate.attach(group.queue)
+        self.wake()
+
+    def renew_group(self, name: str) -> None:
+        """Restart delivery to a consumer group whose cursor was reset.
+
+        The group keeps its members. Its in-flight deliveries and scheduled retries are dropped.
+        """
+        old = self._groups.pop(name, None)
+        if old is not None:
+            old.close()
+            self.open_group(name, old.policy, mode=old.mode)
+            self.steer(name, old.settings, old.gate)
+            self.set_members(name, old.members, joined=old.joined)
+
+    def is_stale(self, name: str) -> bool:
+        """Tell whether delivery still follows a group that has since been deleted or recreated."""
+        group = self._groups.get(name)
+        return group is not None and group.saved is not self._state.groups.get(name)
+
+    def close_group(self, name: str) -> int | None:
+        """Stop delivering to a deleted consumer group, and return None.
+
+        If a consumer joined during the deletion, keep delivering and return the group's cursor. The
+        caller then recreates the group at that cursor.
+        """
+        group = self._groups.get(name)
+        if group is not None and group.joined:
+            return group.queue.cursor.low
+        if group is not None:
+            self._groups.pop(name).close()
+        self._active.pop(name, None)
+        return None
+
+    def progress(self, name: str) -> Progress | None:
+        """Return a group's progress, or None if it does not exist in this partition."""
+        saved = self._state.groups.get(name)
+        if saved is None:
+            return None
+        cursor, end = saved.cursor, self._committer.end_position
+        group = self._groups.get(name)
+        if group is None:
+            if cursor.low < (first := self._state.first_position):  # Those events are deleted.
+                cursor = cursor.copy()
+                cursor.settle(cursor.low, first)
+            return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), saved.since_ms)
+        queue = group.queue
+        return Progress(
+            cursor.low,
+            end,
+            cursor.lag(end),
+            queue.leased,
+            queue.retrying,
+            saved.since_ms,
+            dead_letters=queue.dead_letters,
+            is_paused=queue.is_paused or group.has_letter_backlog,
+            look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),
+        )
+
+    def queue(self, name: str) -> GroupQueue | None:
+        """Return a group's queue, or None if no member has joined it on this leader."""
+        group = self._groups.get(name)
+        return None if group is None or self.is_stale(name) else group.queue
+
+    def has_deliveries(self, name: str) -> bool:
+        """Tell whether a group has leases or retries, even from before a reset."""
+        group = self._groups.get(name)
+        return group is not None and group.queue.leased + group.queue.retrying > 0
+
+    def exhausted_groups(self) -> list[str]:
+        """Return the keyed and fair groups with members that cannot read any further keys."""
+        end = self._committer.end_position
+        queues = ((name, group.queue) for name, group in self._active.items())
+        return [n for n, one in queues if isinstance(one, LookAheadQueue) and one.is_exhausted(end)]
+
+    def in_flight(self, name: str, member: Member) -> int:
+        """Count the deliveries leased to a member in this partition."""
+        group = self._groups.get(name)
+        return 0 if group is None else group.queue.in_flight(member.id)
+
+    def has_work(self, name: str) -> bool:
+        """Tell whether a group has an event that a member with credit would be sent."""
+        group = self._groups.get(name)
+        if group is None or group.has_letter_backlog or not self.may_send():
+            return False
+        if group.gate is not None and group.gate.is_shut:
+            return False
+        return group.queue.has_work(self._committer.end_position, self._env.clock.now_ms())
+
+    def set_members(self, name: str, members: Sequence[Member], *, joined: bool) -> None:
+        """Set the consumers that receive a group's events from this partition.
+
+        Removed consumers may still ack the events that they already have. `joined` is True if any
+        member is connected to this node. Such a group stays open even if it is deleted meanwhile.
+        """
+        group = self.group(name)
+        group.set_members(members, joined=joined)
+        if members:
+            self._active[name] = group
+        self._prefetcher.wake()
+        self.wake()
+
+    def release(self, name: str, member: Member, *, orderly: bool = True) -> None:
+        """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
+        if (group := self._groups.get(name)) is not None:
+            group.release(member, orderly=orderly or self._stopping)
+
+    def group(self, name: str) -> Group:
+        """Return an open group, for the operations on its leases.
+
+        Raises:
+            Overloaded: this node has not loaded the group yet.
+        """
+        group = self._groups.get(name)
+        if group is None:  # A new leader opens a group only when a member joins.
+            raise Overloaded(
+                f"group {name!r} is not loaded on this partition leader yet; try again"
+            )
+        return group
+
+    def opened(self, name: str) -> Group | None:
+        """Return a group, or None if it is not open."""
+        return self._groups.get(name)
+
+    def withdrawn(self, start: int, stop: int) -> list[Run]:
+        """Return the positions in `[start, stop)` that no group receives, durably or very soon."""
+        durable = self._state.outcomes.withdrawn
+        return durable.overlaps(start, stop) + self.withdrawing.overlaps(start, stop)
+
+    def wants(self, letter: DeadLetter) -> bool:
+        """Tell whether a failed event should still be published to the dead-letter topic.
+
+        It should not if it was acked meanwhile, or if its consumer group was reset or deleted.
+        """
+        group = self._groups.get(letter.group)
+        return (
+            group is not None
+            and group.saved.since_ms == letter.since_ms
+            and group.queue.is_parked(letter.position)
+        )
+
+    def charge_letters(self, name: str, since_ms: int, nbytes: int) -> None:
+        """Add `nbytes` to the memory usage of a consumer group's queued dead letters.
+
+        A negative value subtracts. The group gets no new events while its usage is over the limit.
+        """
+        group = self._groups.get(name)
+        if group is not None and group.saved.since_ms == since_ms:
+            group.letter_bytes += nbytes
+            if nbytes < 0:
+                self.wake()
+
+    def dead_lettered(self, letters: Sequence[DeadLetter], outcome: Outcome) -> None:
+        """Mark events as done for their consumer group, now that the dead-letter topic has them."""
+        runs = [(one.position, one.position + 1) for one in letters if self.wants(one)]
+        if runs:
+            self._groups[letters[0].group].purge(RunSet(runs), SettleReason.DEAD_LETTERED, outcome)
+        else:
+            outcome(None)
+
+    async def run(self) -> None:
+        """Deliver until stopped, and host the background reads until cancelled."""
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                self._prefetcher.wake()
+                self.wake()
+                try:
+                    await trio.sleep_forever()
+                finally:
+                    self._nursery = None
+        finally:
+            self._agenda.cancel(self._turn)
+            self._prefetcher.close()
+
+    def _turn(self) -> None:
+        if self._stopping or self._nursery is None or not self.may_send():
+            return
+        now_ms = self._now_ms()
+        try:
+            for group in list(self._active.values()):
+                if self._serve(group, now_ms):
+                    # The group used up its turn: move it to the back and let other tasks run.
+                    self._active[group.name] = self._active.pop(group.name)
+                    self._agenda.next_turn(self._turn)
+                    break
+        except CorruptRecord as error:
+            self._on_corruption(error)
+
+    def _serve(self, group: Group, now_ms: int) -> bool:
+        """Expire a group's leases and send its events. Return True if more could be sent."""
+        queue = group.queue
+        due_ms = queue.next_event_ms()
+        if due_ms is not None and due_ms <= now_ms:
+            group.expire(now_ms)
+        if self.sender.send(group, now_ms):
+            return True
+        if group.gate is not None:
+            group.gate.review()
+        if queue.leased and (len(group.members) > 1 or group.former):
+            self._reclaim(group, now_ms)
+        else:
+            group.reclaimer.due_ms = None
+        if not group.members and not queue.leased:
+            del self._active[group.name]
+        elif (due_ms := queue.next_event_ms()) is not None:
+            self._agenda.at(due_ms, self._turn)
+        return False
+
+    def _reclaim(self, group: Group, now_ms: int) -> None:
+        """Ask busy members for their buffered events if other members have stayed idle."""
+        for member in group.reclaimer.due(group.members, now_ms):
+            if group.queue.in_flight(member.id):
+                member.reclaim(self._partition)
+        if group.reclaimer.due_ms is None:
+            group.wait_for_members()
+        else:
+            self._agenda.at(group.reclaimer.due_ms, self._turn)
+
+    def _reader(self, queue: GroupQueue) -> GroupReader:
+        if isinstance(queue, LookAheadQueue):
+            return KeyedReader(self._events, self._prefetcher, self._spawn, queue)
+        return GroupReader(self._events, self._prefetcher, self._spawn, queue.cursor.low)
+
+    def _spawn(self, read: Callable[[], Awaitable[None]]) -> None:
+        async def read_and_wake() -> None:
+            await read()
+            self.wake()
+
+        self._start_read(read_and_wake)
+
+    def _start_read(self, read: Callable[[], Awaitable[None]]) -> None:
+        assert self._nursery is not None
+        self._nursery.start_soon(read)
+
+    def expect_reader(self) -> None:
+        """Prefetch for a while, on behalf of a reader that waits for events outside any group."""
+        self._reader_until_s = trio.current_time() + _READER_S
+        self._prefetcher.wake()
+
+    def _has_caught_up_reader(self) -> bool:
+        """Tell whether a reader is expected, or a consumer group has members and no backlog."""
+        if trio.current_time() < self._reader_until_s and self._nursery and not self._stopping:
+            return True
+        end = self._committer.end_position
+        groups = () if self._stopping or self._nursery is None else self._active.values()
+        return any(group.members and group.reader.keeps_up(end) for group in groups)
+
+    def _now_ms(self) -> int:
+        """Read the clock. If it stepped back, shift leases and retries to keep their durations."""
+        now_ms = self._env.clock.now_ms()
+        self._seen_ms, by_ms = now_ms, self._seen_ms - now_ms
+        if by_ms > _STEP_MS:
+            for group in self._groups.values():
+                group.log_retries(group.queue.set_back(by_ms, now_ms), ignore)
+            self.wake()
+        return now_ms

@@ -1,0 +1,419 @@
+"""A consumer group in one partition: its members, their leases, and what ends a lease.
+
+A delivery carries the time of its group's creation or last reset, which the consumer returns as
+`since_ms` (0 if unknown). A request with an outdated time has no effect.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.delivering.failures import Cause, FailureWriter
+from chronosdb.node.partition.delivering.gate import Gate
+from chronosdb.node.partition.delivering.members import Member, Reclaimer
+from chronosdb.node.partition.reading.group_reader import GroupReader
+from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
+from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.writing import proposals
+from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
+from chronosdb.sched import (
+    Failure,
+    GroupQueue,
+    KeyedQueue,
+    RetryPolicy,
+    RetryRows,
+)
+from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
+from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
+
+#: Failed deliveries in one RETRY record.
+_RETRY_ROWS: Final = 4096
+#: The time that a lease has left, at least, when its transaction starts to be written.
+_COMMIT_MS: Final = 5000
+#: A group's deliveries pause while its unpublished dead letters take this much memory.
+_LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
+#: The dead-letter reason of an event that kept crashing its consumers.
+_CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
+
+
+class Host(NamedTuple):
+    """What the groups of a partition share."""
+
+    partition: int
+    committer: Committer
+    failures: FailureWriter
+    #: Reads the clock, and first adjusts leases and retries if it was set back, which may write.
+    now_ms: Callable[[], int]
+    #: Only reads it.
+    clock_ms: Callable[[], int]
+    #: Returns a random number in [0, 1), for jitter.
+    unit: Callable[[], float]
+    #: Gives the dispatcher a turn.
+    wake: Callable[[], None]
+    on_dead_letters: Callable[[Sequence[DeadLetter]], None]
+    #: Returns the parts of a range of positions that no group receives, durably or very soon.
+    withdrawn: Callable[[int, int], list[Run]]
+
+
+@dataclass(slots=True)
+class Group:
+    """The delivery state of one group, from its creation or last reset on."""
+
+    host: Host
+    name: str
+    #: Invariant: `queue` was built from this state. A reset replaces both.
+    saved: GroupState
+    queue: GroupQueue
+    reader: GroupReader
+    #: The topic's retry policy, and the group's settings that override it in `queue.policy`.
+    policy: RetryPolicy
+    settings: Mapping[str, int] = field(default_factory=dict)
+    mode: str = "shared"
+    #: None unless the group is paused or limited.
+    gate: Gate | None = None
+    #: The members that receive this partition; at most one in an ordered group.
+    members: list[Member] = field(default_factory=list)
+    #: Cooperative members that lost this partition while they held leases. Deliveries wait for
+    #: those leases to end, or the new member would overtake their events. The same goes for an
+    #: ordered group's member that was asked to empty its buffer.
+    former: list[Member] = field(default_factory=list)
+    #: Whether the group has any member on this node, for this partition or another.
+    joined: bool = False
+    #: The latest SETTLE proposal per reason. More positions can be added while it is open.
+    settling: dict[SettleReason, SettleProposal] = field(default_factory=dict)
+    turn: int = 0
+    #: The positions below this that compaction has removed are settled.
+    gapless: int = 0
+    #: Whether its members may hold deliveries from an earlier leader.
+    is_recovered: bool = False
+    #: The events that were passed over since the last sweep, and whether one is running.
+    passed: int = 0
+    is_sweeping: bool = False
+    #: Memory of its unpublished dead letters.
+    letter_bytes: int = 0
+    reclaimer: Reclaimer = field(default_factory=Reclaimer)
+
+    @property
+    def keyed(self) -> bool:
+        """Whether each event waits for the earlier events of its key."""
+        return isinstance(self.queue, KeyedQueue)
+
+    @property
+    def has_letter_backlog(self) -> bool:
+        """Whether deliveries pause until some of its dead letters are published."""
+        return self.letter_bytes >= _LETTER_BYTES_MAX
+
+    def set_policy(self, policy: RetryPolicy) -> None:
+        """Set the topic's retry policy."""
+        self.policy, self.queue.policy = policy, policy.overridden(self.settings)
+
+    def close(self) -> None:
+        """Free what the group holds outside itself, because its leases are void."""
+        self.reader.release()
+        if self.gate is not None:
+            self.gate.detach(self.queue)
+
+    def next_member(self) -> Member | None:
+        """Pick the next member with free capacity, round robin. Idle members go first."""
+        if self.former:
+            if any(self.queue.in_flight(one.id) for one in self.former):
+                return None
+            self.former.clear()
+        if len(self.members) == 1:
+            return self.members[0] if self.members[0].capacity() > 0 else None
+        for only_idle in (True, False):
+            for _ in range(len(self.members)):
+                self.turn = (self.turn + 1) % len(self.members)
+                member = self.members[self.turn]
+                if (member.idle or not only_idle) and member.capacity() > 0:
+                    return member
+        return None
+
+    def wait_for_members(self, *, served: bool = False) -> None:
+        """Give the dispatcher a turn when a member can accept events. `served`: it has sent some."""
+        if served and self.mode == "fair":
+            self.host.wake()  # The next turn queues up for the members, behind the other partitions.
+            return
+        for member in self.members:
+            member.when_ready(self.host.wake)
+
+    def send(self, member: Member, frame: Deliver, count: int) -> None:
+        """Send a frame of `count` events, marking those that may have crashed a consumer."""
+        if member.cooperative and self.queue.suspects:
+            levels = bytes(map(self.queue.suspects.level, frame.positions.cast("q")))
+            if any(levels):
+                frame = DeliverSuspects.of(frame, levels)
+        member.deliver(frame, count)
+        if self.gate is not None:
+            self.gate.spend(self.queue, count)
+        self.reclaimer.add(member)
+
+    def set_members(self, members: Sequence[Member], *, joined: bool) -> None:
+        """Set the consumers that receive this partition; see `Dispatcher.set_members`."""
+        self.former = [
+            one
+            for one in (*self.former, *self.members)
+            if one.cooperative and one not in members and self.queue.in_flight(one.id)
+        ]
+        for member in self.former:
+            member.reclaim(self.host.partition)
+        self.members, self.joined = list(members), joined
+        self.queue.present = {member.id for member in members}
+        if not members:
+            self.reader.release()
+
+    def empty_buffers(self) -> None:
+        """Ask the members to return the events that no handler has started."""
+        for member in self.members:
+            held = self.queue.in_flight(member.id) if member.cooperative else 0
+            for _ in range(held.bit_length()):  # Each request returns half of the buffer.
+                member.reclaim(self.host.partition)
+            if held and self.mode == "ordered" and member not in self.former:
+                self.former.append(member)  # Later events must not overtake the returned ones.
+
+    def release(self, member: Member, *, orderly: bool) -> None:
+        """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
+        self.reclaimer.remove(member)
+        now_ms = self.host.clock_ms()
+        if orderly or not member.cooperative:
+            self.queue.release(member.id, now_ms)
+        else:
+            failures = self.queue.crash(member.id, now_ms, self.host.unit())
+            with suppress(Overloaded, NotLeader):  # This node is about to stop delivering.
+                self._failed(failures, Cause(_CRASHED, member=member), ignore)
+        self.host.wake()
+
+    def give_back(
+        self,
+        member: Member,
+        runs: Sequence[Run],
+        attempt: int,
+        *,
+        cause: ReleaseCause,
+        since_ms: int,
+    ) -> None:
+        """Redeliver events that a member will not finish. Leases that it has lost are ignored."""
+        if not self._is_current(since_ms):
+            return
+        now_ms = self.host.now_ms()
+        for run in runs:
+            if cause == "crashed":
+                unit = self.host.unit()
+                failures = self.queue.abort(*run, member.id, attempt, now_ms=now_ms, unit=unit)
+                self._failed(failures, Cause(_CRASHED, member=member), ignore)
+            else:
+                started = cause == "interrupted"
+                self.queue.give_back(*run, member.id, attempt, now_ms=now_ms, started=started)
+        if member in self.former:
+            member.reclaim(self.host.partition)  # Each request returns half of the buffer.
+        member.idle = False
+        self.reclaimer.add(member)
+        self.host.wake()
+
+    def claim(self, member: Member, runs: Sequence[Run], attempt: int, since_ms: int) -> list[Run]:
+        """Record that a member is about to start events, and return those that it may start."""
+        if not self._is_current(since_ms):
+            return []
+        now_ms = self.host.now_ms()
+        return [held for run in runs for held in self.queue.claim(*run, member.id, attempt, now_ms)]
+
+    def ack(
+        self,
+        runs: Iterable[Run],
+        outcome: Outcome,
+        since_ms: int = 0,
+        member: int | None = None,
+        *,
+        awaited: bool = True,
+    ) -> None:
+        """Ack delivered events, and call `outcome` once the ack is durable. Idempotent.
+
+        Events that a previous partition leader delivered can be acked too. An ack that is not
+        `awaited` may wait for the partition's next commit.
+        """
+        end = self.host.committer.end_position if self.is_recovered else 0
+        acked = self._acked(runs if self._is_current(since_ms) else (), end, member)
+        # Other events wait for the commit of a keyed group's ack.
+        self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.keyed)
+
+    def holds(self, member: Member, leases: Iterable[tuple[int, int, int]], since_ms: int) -> bool:
+        """Tell whether a member holds all these (start, stop, attempt) leases.
+
+        If so, the leases are extended, so that none expires while a transaction is written.
+        """
+        deadline_ms = self.host.clock_ms() + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
+        return self._is_current(since_ms) and all(
+            self.queue.is_open(start, stop)
+            and self.queue.extend(start, stop, member.id, attempt, deadline_ms) == stop - start
+            for start, stop, attempt in leases
+        )
+
+    def transacted(self, runs: Sequence[Run]) -> None:
+        """End the leases of events that a committed transaction has acknowledged."""
+        self._acked(runs, 0)
+        self._commit(runs)
+
+    def purge(self, runs: Iterable[Run], reason: SettleReason, outcome: Outcome) -> None:
+        """Finish events without an ack, even if they were never delivered."""
+        self._settle(self._acked(runs, self.host.committer.end_position), reason, outcome)
+
+    def skip(self, runs: Iterable[Run], reason: SettleReason) -> None:
+        """Purge events in the background, unless this node is about to stop delivering."""
+        if new := self._acked(runs, self.host.committer.end_position):
+            with suppress(Overloaded, NotLeader):
+                self._settle(new, reason, ignore)
+
+    def nack(
+        self,
+        member: Member,
+        position: int,
+        attempt: int,
+        *,
+        delay_ms: int | None,
+        reason: str,
+        outcome: Outcome,
+        final: bool = False,
+        counts: bool = True,
+        error: ErrorTrace | None = None,
+    ) -> None:
+        """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
+
+        Raises:
+            LeaseLost: the member no longer holds the lease.
+        """
+        failures = self.queue.fail(
+            position,
+            position + 1,
+            member.id,
+            attempt,
+            now_ms=self.host.now_ms(),
+            unit=self.host.unit(),
+            delay_ms=delay_ms,
+            final=final,
+            counts=counts,
+        )
+        if failures:
+            self._failed(failures, Cause(reason or "nack", error, counts or final, member), outcome)
+        elif self._was_erased([(position, position + 1)]):
+            outcome(None)
+        else:
+            self.host.wake()  # The nack of an event that was acked meanwhile may have freed its key.
+            raise _lease_lost(position, attempt)
+
+    def extend(
+        self,
+        member: Member,
+        runs: Sequence[Run],
+        attempt: int,
+        extend_ms: int,
+        *,
+        started: bool = False,
+    ) -> None:
+        """Give a consumer more time to ack the given events, by extending its leases on them.
+
+        Raises:
+            LeaseLost: the member holds none of the leases, or the partition now belongs to another
+                member and no handler has `started` on the events.
+        """
+        deadline_ms = self.host.now_ms() + extend_ms
+        if not started and member not in self.members:
+            raise LeaseLost(
+                f"partition {self.host.partition} has moved to another member of {self.name!r}"
+            )
+        held = [
+            self.queue.extend(*run, member.id, attempt, deadline_ms, started=started)
+            for run in runs
+        ]
+        if not any(held) and not self._was_erased(runs):
+            raise _lease_lost(runs[0][0] if runs else 0, attempt)
+        self.host.wake()
+
+    def _was_erased(self, runs: Sequence[Run]) -> bool:
+        """Tell whether some delivered events were erased, which ended their leases.
+
+        Their handlers may finish as usual. Nothing else withdraws a started event from all groups.
+        """
+        return any(self.host.withdrawn(*run) for run in runs)
+
+    def expire(self, now_ms: int) -> None:
+        """End the leases whose ack deadline has passed."""
+        self._failed(self.queue.expire(now_ms, self.host.unit()), Cause("ack timeout"), ignore)
+
+    def log_retries(self, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome) -> None:
+        """Write RETRY records, and call `outcome` after the last."""
+        for first in range(0, len(rows), _RETRY_ROWS):
+            chunk = rows[first : first + _RETRY_ROWS]
+            callback = outcome if first + _RETRY_ROWS >= len(rows) else ignore
+            self.host.committer.submit(proposals.retry(self.name, self.saved, chunk, callback))
+
+    def _is_current(self, since_ms: int) -> bool:
+        return since_ms in {0, self.saved.since_ms}
+
+    def _acked(self, runs: Iterable[Run], end: int, member: int | None = None) -> list[Run]:
+        """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
+        fired = self.host.committer.end_position
+        known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
+        if self.queue.is_full or self.former or self.gate is not None:
+            self.host.wake()  # The acks may unpause the group.
+        return [new for start, stop in known for new in self.queue.ack(start, stop, end, member)]
+
+    def _settle(
+        self, runs: Sequence[Run], reason: SettleReason, outcome: Outcome, *, awaited: bool = True
+    ) -> None:
+        def settled(error: ChronosError | None) -> None:
+            if error is None:
+                self._commit(runs)
+            outcome(error)
+
+        proposal = self.settling.get(reason)
+        if proposal is None or not proposal.open:
+            proposal = SettleProposal(self.name, self.saved, reason)
+            self.host.committer.submit(proposal, awaited=awaited)
+            self.settling[reason] = proposal
+        elif awaited:
+            self.host.committer.hurry()
+        proposal.add(runs, settled)
+
+    def _commit(self, runs: Iterable[Run]) -> None:
+        for start, stop in runs:
+            self.queue.commit(start, stop)
+        if self.keyed:
+            self.host.wake()
+
+    def _failed(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:
+        """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
+        host = self.host
+        error = cause.error if host.failures.is_enabled() else None
+        host.failures.write(self.name, self.saved, failures, cause, self.members)
+        rows = [
+            RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
+            for f in failures
+            if f.retry is not None
+        ]
+        dead = [
+            DeadLetter(self.name, self.saved.since_ms, f.position, f.attempt, cause.reason, error)
+            for f in failures
+            if f.retry is None
+        ]
+        self.log_retries(rows, outcome)
+        if dead:
+            host.on_dead_letters(dead)
+            outcome(None)
+        if failures:
+            host.wake()
+
+
+def ignore(_: ChronosError | None) -> None:
+    """Do nothing. This is the completion callback for log writes that nobody waits for."""
+
+
+def _lease_lost(position: int, attempt: int) -> LeaseLost:
+    return LeaseLost(
+        f"the lease on position {position}, attempt {attempt}, was lost: its ack timeout passed"
+        " or it was settled; an ack would still count"
+    )

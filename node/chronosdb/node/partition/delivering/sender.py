@@ -1,0 +1,185 @@
+"""Sends a group's deliverable events to its members, and passes over the others."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Final
+
+from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
+from chronosdb.node.partition.reading.group_reader import Spawn
+from chronosdb.node.partition.reading.keyed_reader import KeyedReader
+from chronosdb.node.partition.stored.delivery import deliveries, positions_of
+from chronosdb.node.partition.stored.reader import Slice
+from chronosdb.node.partition.stored.records import SettleReason
+from chronosdb.node.partition.stored.targeted import GroupFilter
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.node.partition.writing.counters import Counters
+from chronosdb.sched import (
+    LookAheadQueue,
+    RunSet,
+)
+from chronosdb.wal import WalError
+
+#: Events leased between two checks of a member's capacity.
+_STEP: Final = 256
+#: The same for a group's only member, which has no others to share with.
+_SOLE_STEP: Final = 1024
+#: Events handled for one group before the next group gets a turn: a few milliseconds of work.
+_TURN: Final = 4096
+#: Copying a slice into a frame counts for this many events of a turn.
+_SLICE_COST: Final = 4
+_GAPS_PER_TURN: Final = 512
+#: A group that has passed over this many events, a few at a time, sweeps the next ones together.
+_SWEEP_AFTER: Final = 16
+_SWEEP_EVENTS: Final = 1024
+
+
+class Sender:
+    """Sends one partition's events. `turn` is the dispatcher's, for a gate to resume it."""
+
+    def __init__(
+        self,
+        state: PartitionState,
+        committer: Committer,
+        events: Fetcher,
+        counters: Counters,
+        *,
+        spawn: Spawn,
+        turn: Callable[[], None],
+    ) -> None:
+        self._state = state
+        self._committer = committer
+        self._events = events
+        self._counters = counters
+        self._spawn = spawn
+        self._turn = turn
+        #: The groups that get no deliveries for a moment, while events are withdrawn.
+        self.held: set[str] = set()
+
+    def send(self, group: Group, now_ms: int) -> bool:
+        """Send a consumer group's members as many events as they can accept.
+
+        Return True if sending stopped early to give other groups a turn.
+        """
+        is_shut = group.has_letter_backlog or group.name in self.held
+        end = 0 if is_shut else self._committer.end_position
+        end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
+        # A clock that was set back must not make expired events live.
+        log_ms = max(now_ms, self._committer.last_ts_ms)
+        taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP
+        self._read_keys(group, end)
+        while not group.is_sweeping and group.queue.has_work(end, now_ms):
+            member = None if group.reader.waiting else group.next_member()
+            if member is None:
+                group.wait_for_members(served=taken > 0)
+                return False
+            limit = min(step, member.capacity())
+            if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
+                return taken >= _TURN
+            expiry = GroupFilter(group.name, log_ms, now_ms)
+            lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
+            grants = group.queue.take(
+                member.id, limit, end, now_ms, buffered=member.cooperative, lease_ms=lease_ms
+            )
+            upto = sum(grant.stop - grant.start for grant in grants)
+            if (loaded := group.reader.find(grants, end)) is None:
+                group.queue.undo_take(grants, 0, now_ms)
+                group.turn -= 1  # The member keeps its turn.
+                return False
+            frames = deliveries(
+                loaded,
+                grants,
+                subscription=member.subscription,
+                partition=group.host.partition,
+                sent_ms=now_ms,
+                lease_ms=lease_ms,
+                since_ms=group.saved.since_ms,
+                expiry=expiry,
+            )
+            for frame, due_ms, handled in frames:
+                group.send(member, frame, len(due_ms))
+                self._counters.sent(frame, due_ms)
+                if handled < upto and not member.capacity():
+                    # Bound the bytes in flight to a client, however large the events are.
+                    break
+            else:
+                handled = expiry.done
+            if handled < upto:
+                group.queue.undo_take(grants, handled, now_ms)
+                upto = handled
+            taken += upto + _SLICE_COST * len(loaded.slices)
+            if expiry.expired or expiry.skipped:
+                self._pass_over(group, positions_of(grants)[:upto].tolist(), expiry, limit, end)
+            if isinstance(group.queue, LookAheadQueue):
+                group.host.wake()  # There is room for more keys.
+        group.reader.release()
+        return False
+
+    def _admit(self, group: Group, limit: int) -> int:
+        """Return how many events a paused or limited group may be sent now, up to `limit`."""
+        gate = group.gate
+        assert gate is not None
+        unsent = group.queue.lag(self._committer.end_position) - group.queue.leased
+        if not (admitted := gate.admit(group.queue, max(1, min(limit, unsent)), self._turn)):
+            group.turn -= 1  # The member keeps its turn.
+            if gate.paused:
+                group.reader.release()
+        # A part for each member, so that one does not buffer the events that others could start.
+        return -(-admitted // len(group.members))
+
+    def _read_keys(self, group: Group, end: int) -> None:
+        """Read the next keys of a keyed or fair group, and come back for more in a later turn."""
+        reader, first = group.reader, self._state.first_position
+        if isinstance(reader, KeyedReader) and group.members and reader.read_keys(first, end):
+            group.host.wake()
+
+    def _skip_compacted(self, group: Group, end: int) -> int:
+        """Settle the next positions that compaction has removed; return where deliveries must stop."""
+        kept, start = self._state.kept, max(group.gapless, group.queue.cursor.low)
+        gaps, group.gapless = kept.gaps(start, _GAPS_PER_TURN)
+        group.skip(gaps, SettleReason.PURGED)
+        group.host.wake()
+        return min(end, group.gapless)
+
+    def _pass_over(
+        self, group: Group, positions: Sequence[int], filtered: GroupFilter, limit: int, end: int
+    ) -> None:
+        """Skip the undeliverable ones among events that were taken, at most `limit` at a time.
+
+        A rate or a member's credit keeps that number small, but must not slow the skipping.
+        """
+        _skip(group, positions, filtered)
+        group.passed += limit < _STEP
+        if group.passed >= _SWEEP_AFTER and positions:
+            group.passed, group.is_sweeping = 0, True
+            start = positions[-1] + 1
+            self._spawn(partial(self._sweep, group, start, min(end, start + _SWEEP_EVENTS)))
+
+    async def _sweep(self, group: Group, start: int, stop: int) -> None:
+        """Skip the undeliverable events that wait in `[start, stop)`. The group gets none meanwhile."""
+        waiting = group.queue.waiting(start, stop)
+        with suppress(WalError):  # The read for their delivery reports it.
+            if waiting:
+                _, pages = await self._events.at_positions(
+                    list(waiting), READ_BYTES, skip_lost=True
+                )
+                now_ms = group.host.clock_ms()
+                filtered = GroupFilter(group.name, max(now_ms, self._committer.last_ts_ms), now_ms)
+                deque(filtered.pieces(Slice(page, 0, page.batch.count) for page in pages), 0)
+                _skip(group, [at for run in waiting for at in range(*run)], filtered)
+        group.is_sweeping = False
+
+
+def _skip(group: Group, positions: Sequence[int], filtered: GroupFilter) -> None:
+    """Settle, without delivering them, the events that expired or target another group."""
+    for reason, indices in (
+        (SettleReason.EXPIRED, filtered.expired),
+        (SettleReason.PURGED, filtered.skipped),
+    ):
+        runs = ((positions[i], positions[i] + 1) for i in indices if i < len(positions))
+        group.skip(RunSet(runs), reason)
