@@ -1,0 +1,167 @@
+"""Compares every listing, count, lag and story with the model."""
+
+from __future__ import annotations
+
+import trio
+
+from tests.spec.model import UNFINISHED
+from tests.spec.world import TOPIC, to_hours
+from tests.support.kafka import records_in
+
+#: How long background work, such as writing a dead letter, may take.
+PATIENCE_S = 30
+
+
+class Disagreement(AssertionError):
+    """The product did something that the model does not allow."""
+
+    def __init__(self, subject, found, allowed):
+        super().__init__(f"{subject}: found {found!r}, but the model allows {allowed!r}")
+        self.subject = subject
+
+
+def expect(subject, found, allowed):
+    """Check an answer against a set or a range of allowed ones, or against the only one."""
+    if not (found in allowed if isinstance(allowed, set | range) else found == allowed):
+        raise Disagreement(subject, found, allowed)
+
+
+async def eventually(check, *args):
+    """Repeat a check of something that happens in the background, until it passes."""
+    pause_s, deadline_s = 0.1, trio.current_time() + PATIENCE_S
+    while True:
+        try:
+            return await check(*args)
+        except Disagreement:
+            if trio.current_time() > deadline_s:
+                raise
+        await trio.sleep(pause_s)
+        pause_s *= 2
+
+
+async def everything(world, model):
+    await eventually(stored, world, model)
+    await fired(world, model)
+    await eventually(letters, world, model)
+    for group in model.groups.values():
+        await eventually(progress, world, model, group)
+    for message_id, key in dict.fromkeys((one.content.id, one.key) for one in model.events):
+        if message_id is not None:
+            await story(world, model, message_id, key)
+    if model.erased_texts and (await world.db.erasure_status(TOPIC)).done:
+        expect("erased texts", world.holders(model.erased_texts), {})
+
+
+async def stored(world, model):
+    """Check the pending events, and a replay of all events."""
+    found = [
+        (one.partition, one.offset, to_hours(one.schedule_ts), one.payload)
+        async for one in world.db.pending(TOPIC)
+    ]
+    wanted = [(one.partition, one.offset, one.due, one.content.payload) for one in model.pending()]
+    expect("pending", found, wanted)
+    replayed = {
+        (one.partition, one.offset): (one.state, one.payload, one.meta.get("h"))
+        async for one in world.db.replay(TOPIC)
+    }
+    for event in model.events:
+        row = event.state, event.content.payload, event.content.header
+        allowed = {None} if event.erased else {row, None} if model.is_carried(event) else {row}
+        expect("replay", replayed.pop((event.partition, event.offset), None), allowed)
+    expect("replay of unknown events", replayed, {})
+
+
+async def fired(world, model):
+    """Check the delivery order, and tell the model what retention and compaction have left of it."""
+    found = [
+        (one.partition, one.position, one.offset)
+        async for one in world.db.replay(TOPIC, by="fired")
+    ]
+    events = {
+        (event.partition, position, event.offset): event
+        for fired in model.fired
+        for position, event in enumerate(fired)
+        if not event.erased
+    }
+    expect("replay by fired", [one for one in found if one not in events], [])
+    missing = model.saw_fired({events[one] for one in found})
+    is_tombstone = missing and missing[0].is_tombstone
+    expect("removed tombstone" if is_tombstone else "removed event", missing, [])
+
+
+async def fetched(world, model, partition):
+    """Check what a Kafka consumer reads from the start of a partition."""
+    found, events = {}, model.fired[partition]
+    offset = next((n for n, event in enumerate(events) if not event.removable), len(events))
+    async with world.kafka(partition) as raw:
+        while offset < len(events):
+            result = await raw.fetch(offset, partition=partition)
+            expect("fetch", (result.error_code, result.high_watermark), (0, len(events)))
+            values = {one.offset: one.value or b"" for one in records_in(result.records or b"")}
+            found |= values
+            offset = max(offset, *values, 0) + 1
+    for position, event in enumerate(events):
+        is_hidden = event.erased or event.only_for or model.is_expired(event)
+        allowed = {None} if is_hidden else {event.content.payload}
+        expect("fetch", found.get(position), allowed | {None} if event.removable else allowed)
+
+
+async def letters(world, model):
+    found = [
+        (one.message_id, one.group, one.payload, one.reason if one.offset >= 0 else "")
+        async for one in world.db.dlq.list(TOPIC)
+    ]
+    named = {one.content.id for one in model.events} | {one.content.id for one in model.letters}
+    found = [(name if name in named else "", *rest) for name, *rest in found]
+    wanted = [
+        (one.content.id or "", one.group, one.content.payload, one.reason)
+        for one in model.listed_letters()
+    ]
+    expect("dead letters", sorted(found), sorted(wanted))
+
+
+async def progress(world, model, group):
+    """Check a group's lag, controls, and running and retrying events."""
+    info = await world.db.group(TOPIC, group.name)
+    expect("lag", info.lag, model.lag(group))
+    expect("group", (info.mode, info.controls.paused), (group.mode, group.paused))
+    found = [
+        (one.event.partition, one.event.offset, one.outcome.state, one.outcome.attempt)
+        async for one in world.db.group_events(TOPIC, group.name)
+    ]
+    active = [(event, group.outcomes[event]) for event in model.unfinished(group)]
+    wanted = [
+        (e.partition, e.offset, o.state, o.attempt) for e, o in active if o.state != "waiting"
+    ]
+    expect("group events", found, wanted)
+
+
+async def story(world, model, message_id, key):
+    told = await world.db.story(TOPIC, message_id, key=key)
+    event = next(iter(model.matches(message_id, key)), None)
+    place = told and (told.event.partition, told.event.offset, told.event.state)
+    expect("story", place, event and (event.partition, event.offset, event.state))
+    if event is None or event.state != "fired":
+        return
+    expect("story's groups", [one.group for one in told.groups], sorted(model.groups))
+    for found in told.groups:
+        group = model.groups[found.group]
+        last, outcome = model.latest(group, event)
+        state = model.state(group, last)
+        allowed = {state, "expired", outcome.state} if last.withdrawn_late else {state}
+        expect("story's state", found.state, allowed)
+        if state in UNFINISHED[1:]:
+            expect("story's attempt", found.attempt, outcome.attempt)
+        failures = [(one.attempt, one.reason) for one in found.failures]
+        expect("story's failures", failures, model.failures(group, event))
+
+
+async def erased(world, model):
+    """Wait until the erasures are reported done, and search every disk."""
+
+    async def is_done():
+        expect("erasure status", (await world.db.erasure_status(TOPIC)).done, True)
+
+    await world.revive()
+    await eventually(is_done)
+    expect("erased texts", world.holders(model.erased_texts), {})

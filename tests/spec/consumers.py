@@ -1,0 +1,95 @@
+"""The consumers of a program. Each takes one event at a time, and holds it until told otherwise."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+import trio
+
+from tests.spec.entrances import Http
+from tests.spec.world import TOPIC
+
+
+class Received(NamedTuple):
+    partition: int
+    offset: int
+    attempt: int
+    message_id: str
+    payload: bytes
+    #: What its consumer needs to settle it.
+    handle: object
+
+
+class Subscriber:
+    """A native member of a group, whose buffer takes all that the node sends."""
+
+    def __init__(self, world, nursery, group):
+        self._world, self._nursery, self._group = world, nursery, group
+        self._events = None
+
+    @property
+    def is_open(self):
+        return self._events is not None
+
+    async def _subscribe(self, task_status):
+        group = self._group
+        async with self._world.db.consume(TOPIC, group=group.name, mode=group.mode) as events:
+            self._leave, self._left = trio.Event(), trio.Event()
+            task_status.started(events)
+            await self._leave.wait()
+        self._left.set()
+
+    async def receive(self, wait_s):
+        self._events = self._events or await self._nursery.start(self._subscribe)
+        if (one := await self._events.receive(wait_s)) is None:
+            return None
+        return Received(one.partition, one.offset, one.attempt, one.message_id, one.payload, one)
+
+    async def ack(self, held):
+        await held.handle.ack()
+
+    async def nack(self, held, reason, delay_s, counts, final):
+        error = LookupError(reason)
+        if final:
+            await held.handle.dead_letter(reason, error=error)
+        else:
+            await held.handle.nack(delay_s, reason, counts=counts, error=error)
+
+    async def close(self):
+        if self.is_open:
+            self._events = None
+            self._leave.set()
+            await self._left.wait()
+
+
+class Puller:
+    """A consumer that pulls over HTTP, and so has no buffer."""
+
+    is_open = False
+
+    def __init__(self, world, _nursery, group):
+        self._http, self._group = Http(world), group
+
+    async def _post(self, action, body):
+        return (await self._http.send("POST", f"/groups/{self._group.name}/{action}", body=body))[1]
+
+    async def receive(self, wait_s):
+        for one in (await self._post("pull", {"wait": wait_s, "mode": self._group.mode}))["events"]:
+            place = one["partition"], one["offset"], one["attempt"]
+            return Received(*place, one["message_id"], one["payload"].encode(), one["receipt"])
+        return None
+
+    async def ack(self, held):
+        await self._post("ack", {"receipts": [held.handle]})
+
+    async def nack(self, held, reason, delay_s, counts, final):
+        how = {"dead_letter": True} if final else {"delay": delay_s, "counts": counts}
+        await self._post(
+            "nack", {"receipts": [held.handle], "reason": reason, "traceback": reason} | how
+        )
+
+    async def close(self):
+        pass
+
+
+CONSUMERS = {"native": Subscriber, "http": Puller}

@@ -1,0 +1,319 @@
+"""Chooses a program's settings and steps from a seed.
+
+There are few ids and keys, so that they collide. Each seed enables only some of the operations and
+entrances, which reaches deeper states than using all would, and most seeds have a theme that makes a few
+features meet. Steps aim at the model's present events, giving each state the same chance.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field, replace
+from random import Random
+
+from tests.spec.model import Settings
+
+IDS = ("a", "b", "c", "d")
+KEYS = ("ann", "bob", "eve", None)
+GROUPS = ("g", "h")
+#: How often each step is chosen, if it is enabled.
+WEIGHTS = {
+    "publish": 12,
+    "receive": 7,
+    "advance": 3,
+    "audit": 1,
+    "create_group": 2,
+    "replace": 4,
+    "repeat": 3,
+    "cancel": 6,
+    "reschedule": 3,
+    "cancel_where": 2,
+    "get": 2,
+    "erase": 3,
+    "await_erasure": 1,
+    "limit_pending": 2,
+    "reset_group": 1.5,
+    "delete_group": 0.5,
+    "pause_group": 1.5,
+    "limit_group": 1,
+    "retry_now": 2,
+    "handle_letter": 5,
+    "work": 4,
+    "struggle": 2,
+    "ack": 3,
+    "nack": 8,
+    "release": 2,
+    "transact": 4,
+    "flood": 0.25,
+    "restart": 2,
+    "strand": 2,
+}
+ALWAYS = ("publish", "receive", "nack", "advance", "audit", "create_group")
+_CALLS = ("native", "blocking", "http")
+
+
+@dataclass(frozen=True)
+class Theme:
+    """A bias towards some features."""
+
+    #: The steps that are enabled, and four times as likely.
+    steps: str = ""
+    settings: dict = field(default_factory=dict)
+    #: The first group's mode and consumer, and the usual entrance of a publish.
+    group: dict = field(default_factory=dict)
+    via: str | None = None
+    #: The shares of events that are due later, and that expire.
+    later: float = 0.35
+    expiring: float = 0.2
+
+
+THEMES = (
+    Theme(),
+    Theme("erase struggle nack receive strand", {"max_attempts": 12}),
+    Theme("replace cancel", {"partitions": 3}, via="kafka", later=0.7),
+    Theme("limit_pending erase publish", {"partitions": 1}, via="transaction", later=0.9),
+    Theme("cancel cancel_where nack receive", {"max_attempts": 12}, later=0.1),
+    Theme("nack receive", {"max_attempts": 12}, {"mode": "keyed"}, later=0.1, expiring=0.7),
+    Theme(
+        "struggle flood",
+        {"partitions": 1, "max_attempts": 12},
+        {"mode": "fair", "consumer": "http"},
+        later=0.1,
+    ),
+    Theme("work advance", {"cleanup": "compact"}, later=0.1),
+    Theme("handle_letter receive", {"max_attempts": 1}, {"consumer": "http"}, expiring=0.5),
+    Theme("repeat transact release receive", group={"consumer": "native"}, via="transaction"),
+    Theme(),
+)
+
+
+class Generator:
+    def __init__(self, seed, nodes):
+        self._random = random = Random(seed)
+        self._theme = theme = THEMES[seed % len(THEMES)]
+        cleanup = random.choice(("keep", "keep", "keep", "delete", "compact"))
+        settings = Settings(random.choice((1, 1, 2, 3)), random.choice((1, 2, 12)), cleanup)
+        self.settings = replace(settings, **theme.settings)
+        self.small = random.random() < 0.5
+        self._weights = {
+            name: weight * (4 if name in theme.steps.split() else random.choice((1, 1, 2)))
+            for name, weight in WEIGHTS.items()
+            if name in (*ALWAYS, *theme.steps.split()) or random.random() < 0.5
+        }
+        self._weights["advance"] *= (1 if cleanup == "keep" else 2) / nodes
+        if nodes > 1:  # Failovers take long.
+            self._weights["restart"] = 2
+        else:
+            self._weights.pop("strand", None)
+        entrances = (*_CALLS, "transaction", "kafka")
+        self._entrances = {one for one in entrances if random.random() < 0.6}
+        self._keys = random.sample(KEYS, random.choice((2, 2, 3, 4)))
+        self._published = []
+
+    def steps(self, rules, count):
+        """Yield the steps of a program, each after the previous one has run."""
+        self._model, self._states = rules.model, rules.states
+        if self._theme.group or self._random.random() < 0.85:
+            first = self._create_group() | self._theme.group
+            is_refused = first["mode"] == "ordered" and first["consumer"] != "native"
+            yield "create_group", first | {"mode": "shared"} if is_refused else first
+        for _ in range(count):
+            self._holding = [group for group, _ in rules.held]
+            names = [name for name in self._weights if self._applies(name)]
+            [name] = self._random.choices(names, [self._weights[name] for name in names])
+            arguments = getattr(self, f"_{name}")()
+            yield "publish" if name in {"replace", "repeat"} else name, arguments
+
+    def _applies(self, name):
+        model = self._model
+        if name in {"ack", "nack", "release", "transact"}:
+            return bool(self._holding)
+        if name in {"receive", "work", "struggle"}:
+            is_ready = any(model.deliverable(group) for group in model.groups.values())
+            return bool(model.groups) and (is_ready or self._random.random() < 0.2)
+        needs = {
+            "create_group": len(model.groups) < len(GROUPS),
+            "handle_letter": model.listed_letters(),
+            "await_erasure": model.erased_texts,
+            "repeat": self._published,
+            "flood": "flood" in self._theme.steps,
+            "limit_pending": model.settings.partitions == 1,
+        }
+        return bool(needs.get(name, name == "publish" or model.events))
+
+    def _pick(self, *choices):
+        return self._random.choice(choices)
+
+    def _via(self, *others):
+        return self._pick(*[one for one in (*_CALLS, *others) if one in self._entrances] or _CALLS)
+
+    def _later(self):
+        return self._model.now + self._pick(0.5, 0.5, 1.5, 4.5, 30.5)
+
+    def _partition(self):
+        return self._random.randrange(self.settings.partitions)
+
+    def _group(self):
+        return self._pick(*self._model.groups or GROUPS)
+
+    def _target(self):
+        """Name an event, mostly one that exists, and sometimes with no key or another one."""
+        events = [one for one in self._model.events if one.content.id]
+        if not events or self._random.random() < 0.1:
+            return {"id": self._pick(*IDS), "key": self._pick(*self._keys)}
+        event = self._event(events)
+        key = self._pick(event.key, event.key, event.key, None, self._pick(*self._keys))
+        return {"id": event.content.id, "key": key}
+
+    def _event(self, events):
+        state = self._pick(
+            *sorted({state for one in events for state in self._states(one)}) or [""]
+        )
+        return self._pick(*[one for one in events if state in self._states(one)] or events)
+
+    def _content(self, *, is_kafka=False):
+        number, is_limited = len(self._published) + 1, self._model.max_pending
+        fields = {"id": self._pick(*IDS, f"e{number}", f"e{number}", f"e{number}")}
+        fields |= {"key": self._pick(*self._keys), "number": number}
+        if self._random.random() < (0.8 if is_limited else self._theme.later):
+            fields["at"] = self._later()
+        if not is_kafka and self._random.random() < self._theme.expiring:
+            fields["expires"] = fields.get("at", self._model.now - 0.5) + self._pick(1, 1, 3)
+        if not is_kafka and self.settings.cleanup == "compact" and self._random.random() < 0.3:
+            fields["number"] = 0
+        self._published.append(fields | {"is_kafka": is_kafka})
+        return fields
+
+    def _publish(self):
+        via = self._via(
+            "transaction",
+            "kafka",
+        )
+        via = self._pick(via, *[self._theme.via or via] * 3)
+        place = {"partition": self._partition()} if via == "kafka" else {}
+        return {"via": via, **self._content(is_kafka=via == "kafka"), **place}
+
+    def _replace(self):
+        fields = self._content() | self._target()
+        self._published[-1] |= fields
+        return {"via": self._via("transaction"), "replace": True, **fields}
+
+    def _repeat(self):
+        fields = dict(self._pick(*self._published))
+        if fields.pop("is_kafka"):
+            return {"via": "kafka", **fields, "partition": self._partition()}
+        if "at" not in fields and fields.get("expires", float("inf")) <= self._model.now:
+            del fields["expires"]
+        return {"via": self._via("transaction"), **fields}
+
+    def _cancel(self):
+        reach = self._pick("pending", "queued", "retries")
+        via = self._via("transaction", "kafka") if reach == "pending" else self._via()
+        place = {"partition": self._partition()} if via == "kafka" else {}
+        return {"via": via, **self._target(), "reach": reach, **place}
+
+    def _reschedule(self):
+        at = self._pick(None, self._later(), self._later())
+        return {"via": self._via("transaction"), **self._target(), "at": at}
+
+    def _cancel_where(self):
+        key, end = self._pick(*self._keys), self._pick(None, None, self._later() + 0.25)
+        reach = self._pick("pending", "queued", "retries")
+        return {"via": self._via(), "key": key, "end": end, "reach": reach}
+
+    def _get(self):
+        return {"via": self._via(), **self._target()}
+
+    def _erase(self):
+        model = self._model
+        keys = [one.content.key for one in model.effects] * 3
+        keys += [self._event(model.events).key] * 3 if model.events else []
+        return {"via": self._via(), "key": self._pick(*filter(None, keys + self._keys))}
+
+    def _await_erasure(self):
+        return {}
+
+    def _limit_pending(self):
+        return {"via": self._via(), "count": self._pick(0, 1, 1, 1, 2)}
+
+    def _create_group(self):
+        consumer = self._pick("native", "native", "native", "http", "http", "http", "webhook")
+        mode = self._pick("shared", "keyed", "fair", "ordered" if consumer == "native" else "fair")
+        group = next(name for name in GROUPS if name not in self._model.groups)
+        start = self._pick("earliest", "earliest", "latest")
+        return {"via": self._via(), "group": group, "mode": mode} | {
+            "consumer": consumer,
+            "start": start,
+        }
+
+    def _reset_group(self):
+        to = self._pick("earliest", "earliest", "latest")
+        return {"via": self._via(), "group": self._group(), "to": to}
+
+    def _delete_group(self):
+        return {"via": self._via(), "group": self._group()}
+
+    def _pause_group(self):
+        group = self._model.groups.get(name := self._group())
+        return {"via": self._via(), "group": name, "paused": not (group and group.paused)}
+
+    def _limit_group(self):
+        limits = {"rate": self._pick(None, 20), "concurrency": self._pick(None, 1, 2)}
+        return {"via": self._via(), "group": self._group(), **limits}
+
+    def _retry_now(self):
+        message_id = self._pick(None, self._target()["id"])
+        return {"via": self._via(), "group": self._group(), "id": message_id}
+
+    def _handle_letter(self):
+        action = self._pick("retry", "retry", "redrive", "purge")
+        via = self._pick("native", "blocking") if action == "redrive" else self._via()
+        letter = self._pick(*self._model.listed_letters())
+        return {"via": via, "action": action, "id": letter.content.id or "a"}
+
+    def _receive(self):
+        ready = [name for name, one in self._model.groups.items() if self._model.deliverable(one)]
+        return {"group": self._pick(*ready * 4, self._group())}
+
+    _work = _flood = _receive
+
+    def _struggle(self):
+        return self._receive() | {"times": self._pick(3, 4, 12)}
+
+    def _ack(self):
+        return {"group": self._pick(*self._holding), "index": self._random.randrange(3)}
+
+    _release = _ack
+
+    def _nack(self):
+        how = self._pick({}, {"hours": 1}, {"hours": 5}, {"hours": 30}, {"final": True})
+        if "hours" in how and self._random.random() < 0.5:
+            how |= {"counts": False}
+        return self._ack() | how
+
+    def _transact(self):
+        verb = self._pick("publish", "publish", "replace", "cancel", "reschedule")
+        if verb == "publish":
+            fields = self._pick(self._content(), dict(self._pick(*self._published)))
+            fields = self._content() if fields.pop("is_kafka", False) else fields
+        elif verb == "replace":
+            fields = self._content() | self._target()
+            self._published[-1] |= fields
+        else:
+            fields = self._target() | {"number": 0, "at": self._later()}
+        if "at" not in fields and fields.get("expires", float("inf")) <= self._model.now:
+            del fields["expires"]
+        return self._ack() | {"verb": verb, **fields}
+
+    def _advance(self):
+        return {"hours": self._pick(1, 1, 3, 3 if self.settings.cleanup == "keep" else 25)}
+
+    def _restart(self):
+        how = self._pick("stop", "crash", "crash", "rebuild", "restore")
+        return {"how": how, "partition": self._partition()}
+
+    def _strand(self):
+        number = len(self._published) + 1000
+        return {"id": f"lost{number}", "key": self._pick(*self._keys), "number": number}
+
+    def _audit(self):
+        return {"fetch": self._partition()} if "kafka" in self._entrances else {}

@@ -1,0 +1,686 @@
+"""What a user of one topic can observe, written from the manual. It imports nothing of the product.
+
+Times are hours since the program began. Calls are made on the hour and deadlines lie at half past, so
+no answer depends on timing. A method returns the set of answers that the manual allows, or a `range`
+for a count. The README lists the decisions taken where the manual is silent.
+"""
+
+from __future__ import annotations
+
+import zlib
+from collections import Counter, deque
+from dataclasses import dataclass, field
+
+#: If an id names several events, the first of these outcomes is the answer.
+PRECEDENCE = ("rescheduled", "partly_cancelled", "cancelled", "already_fired", "not_found")
+UNFINISHED = ("waiting", "running", "retrying")
+STORY_FAILURES = 10
+#: A fair group may deliver one key this often while another waits: the other may have just arrived.
+TURNS_AHEAD = 2
+
+
+@dataclass(frozen=True)
+class Settings:
+    """The topic's settings. The ack timeout is half an hour, and the backoff is negligible."""
+
+    partitions: int = 1
+    max_attempts: int = 3
+    #: "keep", "delete" or "compact".
+    cleanup: str = "keep"
+
+    @property
+    def window(self):
+        """The dedup window, which is also the retention and the lifetime of a tombstone."""
+        return 10_000.5 if self.cleanup == "keep" else 2.5
+
+
+@dataclass(frozen=True)
+class Content:
+    """An event as its producer sends it. Number 0 has an empty payload."""
+
+    id: str | None
+    key: str | None
+    number: int
+    at: float | None = None
+    expires: float | None = None
+
+    @property
+    def payload(self):
+        return f"<payload {self.number}>".encode() if self.number else b""
+
+    def repeats(self, other):
+        """Tell whether it has the same content. Times count only if both were given by `at`."""
+        times = [(one.at, one.expires) for one in (self, other)]
+        if None in {self.at, other.at}:
+            times = [one.expires is None for one in (self, other)]
+        return (self.key, self.number, times[0]) == (other.key, other.number, times[1])
+
+    @property
+    def header(self):
+        return f"<header {self.number}>" if self.number else ""
+
+
+@dataclass(eq=False)
+class Event:
+    content: Content
+    partition: int
+    offset: int
+    published: int
+    due: float
+    #: The only group that receives it, if it is a retried dead letter.
+    only_for: str | None = None
+    state: str = "pending"
+    ended: int | None = None
+    erased: bool = False
+    #: Withdrawn from all groups, present and future.
+    withdrawn: bool = False
+    #: It had expired when it was withdrawn, so a group may report either.
+    withdrawn_late: bool = False
+    #: Retention or compaction is allowed to remove it, and has been seen to.
+    removable: bool = False
+    removed: bool = False
+    #: A tombstone must be readable until then.
+    needed_until: float = 0
+
+    @property
+    def key(self):
+        return self.content.key
+
+    @property
+    def is_tombstone(self):
+        return self.key is not None and not self.content.number
+
+
+@dataclass
+class Outcome:
+    """What became of an event in one group."""
+
+    state: str = "waiting"
+    #: The running attempt or the next one, and the next one as far as the log knows.
+    attempt: int = 1
+    logged_attempt: int = 1
+    retry_at: float = 0
+    counted: int = 0
+    failures: list = field(default_factory=list)
+    #: The retried dead letter, which the story follows.
+    successor: Event | None = None
+
+
+@dataclass(eq=False)
+class Group:
+    name: str
+    mode: str
+    #: "native", "http" or "webhook".
+    consumer: str
+    outcomes: dict = field(default_factory=dict)
+    paused: bool = False
+    concurrency: int | None = None
+    #: How often each key was delivered while (partition, other key) has been waiting.
+    overtaken: dict = field(default_factory=dict)
+
+
+@dataclass(eq=False)
+class Letter:
+    content: Content
+    group: str
+    #: None for a transaction's effect, as is `outcome`.
+    event: Event | None = None
+    outcome: Outcome | None = None
+    reason: str = ""
+    listed: bool = True
+    erased: bool = False
+
+
+@dataclass(frozen=True)
+class Effect:
+    """A transaction's "publish", "replace", "cancel" or "reschedule", the last to `content.at`."""
+
+    verb: str
+    content: Content
+
+
+class Model:
+    def __init__(self, settings):
+        self.settings = settings
+        self.now = 0
+        self.logs = [[] for _ in range(settings.partitions)]
+        #: The fired events of each partition, in delivery order.
+        self.fired = [[] for _ in range(settings.partitions)]
+        self.groups = {}
+        self.letters = []
+        self.max_pending = 0
+        #: Committed effects that wait for `max_pending`.
+        self.effects = deque()
+        #: The texts that belong to each key, and those that must leave the disks.
+        self.texts = {}
+        self.erased_texts = set()
+        #: Until then, consumers may hold events under leases that the node has forgotten.
+        self.leases_unknown_until = 0
+        #: The last events of the keys whose older values were still stored at the latest look.
+        self._unmet = []
+
+    # ---- finding events ----------------------------------------------------------------------
+
+    @property
+    def events(self):
+        return [event for log in self.logs for event in log]
+
+    def home(self, message_id, key):
+        return zlib.crc32((key or message_id).encode()) % self.settings.partitions
+
+    def holder(self, partition, message_id):
+        """Return the event that an id names in a partition, while it is remembered."""
+        event = self._newest(partition, message_id)
+        return event if event and (self._is_reserved(event) or self._is_recent(event)) else None
+
+    def matches(self, message_id, key, home=None):
+        """Return the events that an id and an optional key refer to, the home partition's first."""
+        home = self.home(message_id, key) if home is None else home
+        order = sorted(range(len(self.logs)), key=lambda partition: partition != home)
+        found = [self.holder(partition, message_id) for partition in order]
+        found = [one for one in found if one and not one.erased and key in {None, one.key}]
+        is_exact = found and (found[0].partition, found[0].key) == (home, key)
+        return found[:1] if is_exact else found
+
+    def pending(self, key=None, end=None):
+        found = [one for one in self.events if one.state == "pending" and _within(one, key, end)]
+        return sorted(found, key=lambda one: (one.due, one.offset, one.partition))
+
+    def _newest(self, partition, message_id):
+        own = (one for one in reversed(self.logs[partition]) if not one.only_for)
+        return next((one for one in own if one.content.id == message_id), None)
+
+    def _is_reserved(self, event):
+        return event.state == "pending" or self.now - event.published < self.settings.window
+
+    def _is_recent(self, event):
+        return self.now - event.ended < self.settings.window
+
+    # ---- publishing --------------------------------------------------------------------------
+
+    def publish(self, content, partition=None):
+        """Return "stored", "conflict", "invalid", or "duplicate" with the original's state."""
+        partition = self.home(content.id, content.key) if partition is None else partition
+        self.note_texts(content)
+        if old := self.holder(partition, content.id):
+            if self._is_duplicate(content, old):
+                return f"duplicate {old.state}"
+            if self._is_reserved(old):
+                return "conflict"
+        if self._is_stale(content):
+            return "invalid"
+        self._store(content, partition)
+        return "stored"
+
+    def replace(self, content):
+        """Store an event and cancel its predecessor, unless that is another key's timer."""
+        home = self.home(content.id, content.key)
+        self.note_texts(content)
+        old = self.holder(home, content.id)
+        if old and old.state == "pending" and content.key and old.key not in {None, content.key}:
+            return "conflict"
+        if self._is_stale(content):
+            return "invalid"
+        placed = [one for one in self.matches(content.id, content.key) if one.key == content.key]
+        for event in filter(None, [old, *placed]):
+            self._cancel(event)
+        self._store(content, home)
+        return "stored"
+
+    def flood(self, content, count):
+        """Store many copies of an event, under generated ids."""
+        for _ in range(count):
+            self._store(content, self.home(None, content.key))
+
+    def is_full_for(self, effect):
+        """Tell whether `max_pending` keeps an effect from being applied now."""
+        content = effect.content
+        if not 0 < self.max_pending <= len(self.pending()) or (content.at or 0) <= self.now:
+            return False
+        old = self.holder(self.home(content.id, content.key), content.id)
+        if effect.verb == "replace":
+            return not (old and old.state == "pending")
+        return effect.verb == "publish" and not (
+            old and (self._is_reserved(old) or self._is_duplicate(content, old))
+        )
+
+    def transact(self, effect):
+        """Commit an effect. Return its answer as a separate call, or None if it has to wait."""
+        self.note_texts(effect.content)
+        if self.effects or self.is_full_for(effect):
+            self.effects.append(effect)
+            return None
+        return self._apply(effect)
+
+    def note_texts(self, content):
+        """Record that the payload and header of `content` were sent, so that disks may hold them."""
+        if content.number:
+            texts = {content.payload.decode(), content.header}
+            self.texts.setdefault(content.key, set()).update(texts)
+            self.erased_texts -= texts
+
+    def _apply(self, effect):
+        content = effect.content
+        if effect.verb == "cancel":
+            return self.cancel(content.id, content.key)
+        if effect.verb == "reschedule":
+            answer = self.reschedule(content.id, content.key, content.at)
+            has_failed = answer == {"invalid"}
+        else:
+            answer = getattr(self, effect.verb)(content)
+            has_failed = answer in {"conflict", "invalid"}
+        if has_failed:
+            self.letters.append(Letter(content, f"({effect.verb})"))
+        return answer
+
+    def _is_duplicate(self, content, old):
+        has_same_time = content.at is not None and content.at == old.content.at
+        is_same = content.repeats(old.content) and not old.erased
+        return is_same and (self._is_reserved(old) or has_same_time)
+
+    def _is_stale(self, content):
+        return content.at is None and content.expires is not None and content.expires <= self.now
+
+    def _store(self, content, partition, only_for=None):
+        log, due = self.logs[partition], self.now if content.at is None else content.at
+        log.append(event := Event(content, partition, len(log), self.now, due, only_for))
+        self._fire()
+        return event
+
+    def _fire(self):
+        for event in self.pending(end=self.now + 0.25):
+            event.state, event.ended = "fired", self.now
+            self.fired[event.partition].append(event)
+            for group in self.groups.values():
+                group.outcomes[event] = Outcome()
+
+    # ---- changing events ---------------------------------------------------------------------
+
+    def cancel(self, message_id, key, reach="pending", events=None):
+        """Cancel the events of an id. `reach` is "pending", "queued" or "retries"."""
+        answers = []
+        for event in self.matches(message_id, key) if events is None else events:
+            self._cancel(event)
+            if event.state == "cancelled":
+                answers.append({"cancelled"})
+            else:
+                answers.append(
+                    {"already_fired"} if reach == "pending" else self._take(event, reach)
+                )
+        return self._combined(answers, message_id, key)
+
+    def cancel_from_kafka(self, message_id, key, partition):
+        """Apply a record with a null value. Without a key, it reaches every partition."""
+        everywhere = (self.holder(index, message_id) for index in range(len(self.logs)))
+        events = self.matches(message_id, key, partition) if key else filter(None, everywhere)
+        self.cancel(message_id, key, events=list(events))
+
+    def reschedule(self, message_id, key, at):
+        due, events = self.now if at is None else at, self.matches(message_id, key)
+        if any(self.outlives(event, due) for event in events):
+            return {"invalid"}
+        names = {"pending": "rescheduled", "cancelled": "cancelled", "fired": "already_fired"}
+        answers = [{names[event.state]} for event in events]
+        for event in events:
+            event.due = due if event.state == "pending" else event.due
+        self._fire()
+        return self._combined(answers, message_id, key)
+
+    def outlives(self, event, due):
+        """Tell whether moving an event to `due` is refused because of its expiry."""
+        return event.state == "pending" and due >= (event.content.expires or float("inf"))
+
+    def cancel_where(self, key, end, reach="pending"):
+        """Cancel the events of a key, or all, that are due before `end`. Return their number."""
+        least = most = len(pending := self.pending(key, end))
+        for event in pending:
+            self._cancel(event)
+        for event in self.events if reach != "pending" else ():
+            if event.state != "fired" or event.withdrawn or not _within(event, key, end):
+                continue
+            if event.erased:
+                continue
+            is_unsure = self.is_expired(event) or event.removable
+            if self._takers(event, reach) or not self.groups:
+                self._withdraw(event, reach)
+                least, most = least + (not is_unsure), most + 1
+            elif event.only_for:  # Other groups count until they have passed over it.
+                most += 1
+        return range(least, most + 1)
+
+    def _cancel(self, event):
+        if event.state == "pending":
+            event.state, event.ended = "cancelled", self.now
+
+    def _combined(self, answers, message_id, key):
+        """Return the possible results of a change, given those of each event that it matched."""
+        results = {"not_found"}
+        for own in answers:
+            results = {min(a, b, key=PRECEDENCE.index) for a in results for b in own}
+        # A forgotten id may still be reported with its last state.
+        for partition in range(len(self.logs)):
+            old = self._newest(partition, message_id)
+            if old and not self.holder(partition, message_id) and key in {None, old.key}:
+                state = "cancelled" if old.state == "cancelled" else "already_fired"
+                results |= {min(one, state, key=PRECEDENCE.index) for one in results}
+        return results
+
+    def _take(self, event, reach):
+        """Withdraw a fired event that was named by its id, and return the possible outcomes."""
+        stopped = False
+        for group in self.groups.values() if reach == "retries" else ():
+            last, outcome = self.latest(group, event)
+            if last is not event:
+                outcome.state = "withdrawn" if _is_queued(outcome, reach) else outcome.state
+                stopped |= outcome.state == "withdrawn"
+        self._withdraw(event, reach)
+        if event.withdrawn:
+            return {"cancelled"}
+        if stopped:
+            return {"partly_cancelled"}
+        answers = {"already_fired"}
+        if any(group.outcomes[event].state == "withdrawn" for group in self.groups.values()):
+            answers = {"partly_cancelled"}
+        return answers | {"already_fired"} if event.withdrawn_late else answers
+
+    def _takers(self, event, reach):
+        """Return the outcomes in the groups that a withdrawal takes an event from."""
+        own = (g.outcomes[event] for g in self.groups.values() if event.only_for in {None, g.name})
+        return [outcome for outcome in own if _is_queued(outcome, reach)]
+
+    def _withdraw(self, event, reach):
+        outcomes = [group.outcomes[event] for group in self.groups.values()]
+        for outcome in self._takers(event, reach):
+            outcome.state = "withdrawn"
+            event.withdrawn_late |= self.is_expired(event)
+        event.withdrawn |= not any(map(_has_started, outcomes))
+
+    # ---- groups ------------------------------------------------------------------------------
+
+    def create_group(self, name, mode, consumer, start):
+        self.groups[name] = Group(name, mode, consumer)
+        self._place(self.groups[name], start)
+
+    def reset_group(self, name, to):
+        self._place(self.groups[name], to)
+        self.leases_unknown_until = self.now + 0.5
+
+    def _place(self, group, start):
+        group.overtaken.clear()
+        group.outcomes = {
+            event: Outcome("waiting" if start == "earliest" and not event.removed else "skipped")
+            for fired in self.fired
+            for event in fired
+        }
+
+    def is_expired(self, event):
+        return event.content.expires is not None and event.content.expires <= self.now
+
+    def state(self, group, event):
+        """Return an event's state in a group, as its story tells it."""
+        state = group.outcomes[event].state
+        if event.withdrawn:
+            return "withdrawn"
+        if state in UNFINISHED and event.only_for not in {None, group.name}:
+            return "skipped"
+        return "expired" if state in {"waiting", "retrying"} and self.is_expired(event) else state
+
+    def latest(self, group, event):
+        """Follow an event through its retried dead letters; return the last and its outcome."""
+        while (outcome := group.outcomes[event]).successor is not None:
+            event = outcome.successor
+        return event, outcome
+
+    def failures(self, group, event):
+        outcome = group.outcomes[event]
+        later = self.failures(group, outcome.successor) if outcome.successor else []
+        return [*outcome.failures, *later][-STORY_FAILURES:]
+
+    def unfinished(self, group):
+        """Return the events that a group still has to finish, in delivery order."""
+        fired = (event for fired in self.fired for event in fired)
+        return [event for event in fired if self.state(group, event) in UNFINISHED]
+
+    def passed_over(self, group):
+        """Return the events that have ended, but may count as lag until a consumer reaches them."""
+        return [
+            event
+            for event, outcome in group.outcomes.items()
+            if outcome.state in UNFINISHED and self.state(group, event) not in UNFINISHED
+        ]
+
+    def lag(self, group):
+        least = len(self.unfinished(group))
+        return range(least, least + len(self.passed_over(group)) + 1)
+
+    def running(self, group):
+        return [one for one in self.unfinished(group) if group.outcomes[one].state == "running"]
+
+    # ---- delivery ----------------------------------------------------------------------------
+
+    def deliverable(self, group):
+        """Return the events that a consumer may get next."""
+        if group.paused or len(self.running(group)) >= (group.concurrency or float("inf")):
+            return []
+        found, lines = [], set()
+        for event in self.unfinished(group):
+            outcome = group.outcomes[event]
+            line = event.partition, event.key if group.mode in {"keyed", "fair"} else None
+            if group.mode == "keyed":
+                is_next = event.key is None or line not in lines
+                lines.add(line)
+            elif outcome.state == "waiting":  # First deliveries keep their order.
+                is_next = line not in lines
+                lines.add(line)
+            else:
+                is_next = True
+            if is_next and outcome.state != "running" and outcome.retry_at <= self.now:
+                found.append(event)
+        return found
+
+    def is_owed(self, group):
+        """Tell whether a consumer must get an event. An ordered group may wait for running ones."""
+        slow = {one.partition for one in self.running(group) if group.mode == "ordered"}
+        return any(event.partition not in slow for event in self.deliverable(group))
+
+    def deliver(self, group, event):
+        """Start an attempt. Return the keys that this has made to wait for too many turns."""
+        group.overtaken.pop((event.partition, event.key), None)
+        others = {one.key for one in self.deliverable(group) if one.partition == event.partition}
+        # An event that has ended may use up its key's turn.
+        others -= {event.key, *(one.key for one in self.passed_over(group))}
+        group.outcomes[event].state = "running"
+        starved = []
+        for key in others if group.mode == "fair" and group.consumer == "http" else ():
+            turns = group.overtaken.setdefault((event.partition, key), Counter())
+            turns[event.key] += 1
+            starved += [key] * (turns[event.key] > TURNS_AHEAD)
+        return starved
+
+    def ack(self, group, event):
+        if group.outcomes[event].state in UNFINISHED:
+            group.outcomes[event].state = "acked"
+
+    def fail(self, group, event, reason, *, retry_at=0, counts=True, final=False):
+        """End a running attempt with a failure. That of an erased event leaves no trace."""
+        outcome = group.outcomes[event]
+        if event.erased:
+            self.erased_texts.update(_quoted(reason))
+            return
+        self.texts.setdefault(event.key, set()).update(_quoted(reason))
+        outcome.failures.append((outcome.attempt, reason))
+        outcome.counted += counts
+        is_last = final or (counts and outcome.counted >= self.settings.max_attempts)
+        if is_last and not self.is_expired(event):
+            outcome.state = "dead"
+            self.letters.append(Letter(event.content, group.name, event, outcome, reason))
+        else:
+            outcome.state, outcome.retry_at = "retrying", retry_at
+            outcome.attempt = outcome.logged_attempt = outcome.attempt + 1
+
+    def release(self, group, event):
+        """End a running attempt without a failure. This is not logged."""
+        if (outcome := group.outcomes[event]).state == "running":
+            outcome.state, outcome.attempt = "retrying", outcome.attempt + 1
+
+    def retry_now(self, group, message_id):
+        """Make the waiting retries of an id, or all, due. Return their number."""
+        events = list(group.outcomes)
+        if message_id is not None:
+            named = (self.holder(partition, message_id) for partition in range(len(self.logs)))
+            events = [self.latest(group, one)[0] for one in named if one in group.outcomes]
+        events = [event for event in events if group.outcomes[event].state == "retrying"]
+        # A retry that is already due may be in a consumer's buffer.
+        sure = [one for one in events if self.state(group, one) == "retrying"]
+        if group.consumer == "native":
+            sure = [one for one in sure if group.outcomes[one].retry_at > self.now]
+        for event in events:
+            outcome = group.outcomes[event]
+            outcome.retry_at, outcome.logged_attempt = 0, outcome.attempt
+        return range(len(sure), len(events) + 1)
+
+    def lose_leases(self, partition):
+        """Forget what a partition's leader had not logged: it has restarted, or is another node."""
+        self.leases_unknown_until = self.now + 0.5
+        for group in self.groups.values():
+            group.overtaken.clear()
+            for event in self.fired[partition]:
+                if (outcome := group.outcomes[event]).state in UNFINISHED:
+                    outcome.attempt = outcome.logged_attempt
+                    outcome.state = "waiting" if outcome.attempt == 1 else "retrying"
+
+    # ---- dead letters ------------------------------------------------------------------------
+
+    def listed_letters(self):
+        return [letter for letter in self.letters if letter.listed]
+
+    def retry_letter(self, letter):
+        """Deliver a dead letter again to the group that failed. Return how many were retried."""
+        if letter.group not in self.groups:
+            return 0
+        letter.listed = False
+        content = Content(letter.content.id, letter.content.key, letter.content.number)
+        letter.outcome.successor = self._store(content, letter.event.partition, letter.group)
+        return 1
+
+    def redrive_letter(self, letter):
+        """Publish a dead letter that has a key to all groups, under a new id."""
+        old, letter.listed = letter.content, False
+        at = old.at if letter.event is None and (old.at or 0) > self.now else None
+        self._store(Content(None, old.key, old.number, at), self.home(None, old.key))
+
+    # ---- erasure -----------------------------------------------------------------------------
+
+    def erase(self, key):
+        """Erase a key. Return the numbers of its events, its pending events and its dead letters."""
+        events = [event for event in self.events if event.key == key and not event.erased]
+        letters = [one for one in self.letters if one.content.key == key and not one.erased]
+        pending = self.pending(key)
+        for event in events:
+            self._cancel(event)
+            for group in () if event.withdrawn else self.groups.values():
+                if event in group.outcomes and group.outcomes[event].state in UNFINISHED:
+                    group.outcomes[event].state = "withdrawn"
+            event.erased = event.withdrawn = True
+        for letter in letters:
+            letter.erased, letter.listed = True, False
+        self.effects = deque(
+            effect
+            for effect in self.effects
+            if effect.content.key != key or effect.verb in {"cancel", "reschedule"}
+        )
+        self.erased_texts |= self.texts.pop(key, set())
+        stored = sum(not event.removable for event in events)
+        return range(stored, len(events) + 1), len(pending), len(letters)
+
+    # ---- time, retention and compaction ------------------------------------------------------
+
+    def advance(self, hours):
+        """Let time pass. Leases run out, as failed attempts."""
+        running = [(group, one) for group in self.groups.values() for one in self.running(group)]
+        for event in self._unmet:  # No pass runs during a jump.
+            event.needed_until = self.now + hours + self.settings.window
+        self.now += hours
+        self._fire()
+        for group, event in running:
+            self.fail(group, event, "ack timeout")
+
+    def settle(self):
+        """Do what happens by itself after a call. Return the events that webhooks receive."""
+        while self.effects and not self.is_full_for(self.effects[0]):
+            self._apply(self.effects.popleft())
+        posted = []
+        for group in self.groups.values():
+            while group.consumer == "webhook" and (events := self.deliverable(group)):
+                posted.append(events[0])
+                self.ack(group, events[0])
+            lines = {(event.partition, event.key) for event in self.deliverable(group)}
+            group.overtaken = {line: n for line, n in group.overtaken.items() if line in lines}
+        for event in self.events if self.settings.cleanup != "keep" else ():
+            event.removable = event.removable or self._may_remove(event)
+        return posted
+
+    def may_be_kept(self, event, key):
+        """Tell whether a compaction may have put a key's event out of a withdrawal's reach."""
+        is_old = event.state == "fired" and not self._is_recent(event)
+        is_stored = not (event.removed or event.withdrawn) and key in {None, event.key}
+        return self.settings.cleanup == "compact" and is_old and is_stored
+
+    def is_carried(self, event):
+        """Tell whether retention may have moved an event, so that a replay by offset omits it."""
+        return self.settings.cleanup != "keep" and self.now - event.published > self.settings.window
+
+    def _may_remove(self, event):
+        if event.state == "pending" or self._is_recent(event):
+            return False
+        if event.state == "cancelled":
+            return True
+        if any(self.state(group, event) in UNFINISHED for group in self.groups.values()):
+            return False
+        if self.settings.cleanup == "delete" or event.withdrawn or event.only_for:
+            return True
+        return event.is_tombstone or bool(self._successors(event))
+
+    def _successors(self, event):
+        """Return the later events that give the key of `event` another value."""
+        fired = self.fired[event.partition]
+        later = fired[fired.index(event) + 1 :] if event.key else ()
+        return [
+            one for one in later if one.key == event.key and not (one.withdrawn or one.only_for)
+        ]
+
+    def saw_fired(self, seen):
+        """Learn which fired events are still stored. Return those that are wrongly missing."""
+        missing, self._unmet = [], []
+        for event in (event for fired in self.fired for event in fired if not event.erased):
+            event.removed = event not in seen
+            if not event.removed:
+                if self.settings.cleanup == "compact" and not event.is_tombstone:
+                    for last in self._successors(event)[-1:]:
+                        last.needed_until = self.now + self.settings.window
+                        self._unmet.append(last)
+                continue
+            is_needed = event.needed_until > self.now and not self._successors(event)
+            if not event.removable or (is_needed and not event.withdrawn):
+                missing.append(event)
+            for group in self.groups.values():
+                if group.outcomes[event].state in UNFINISHED:
+                    group.outcomes[event].state = "skipped"
+        return missing
+
+
+def _within(event, key, end):
+    return key in {None, event.key} and (end is None or event.due < end)
+
+
+def _is_queued(outcome, reach):
+    return outcome.state == "waiting" or (outcome.state == "retrying" and reach == "retries")
+
+
+def _has_started(outcome):
+    return outcome.attempt > 1 or outcome.state in {"running", "acked", "dead"}
+
+
+def _quoted(reason):
+    """Return the texts of a failure that may hold personal data."""
+    return [reason] if reason.startswith("<") else []

@@ -1,0 +1,458 @@
+"""The steps of a program. Each makes its calls on the product and on the model, and compares them.
+
+A step that does not apply to the model's state does nothing, so any part of a program is a program.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections import Counter
+
+import trio
+
+from chronosdb.client import Event, LeaseLost
+from tests.spec import audit
+from tests.spec.audit import PATIENCE_S, eventually, expect
+from tests.spec.consumers import CONSUMERS
+from tests.spec.entrances import ENTRANCES, Kafka, commit, http_event
+from tests.spec.model import Content, Effect, Model
+from tests.spec.world import HOUR_MS, TOPIC, to_ms
+from tests.support.webhooks import URL
+
+#: The events of a flood, and the Python calls that passing over one of them may cost.
+FLOOD = 400
+CALLS_PER_EVENT = 300
+
+
+class Rules:
+    def __init__(self, world, nursery, settings, coverage):
+        self.world, self.model = world, Model(settings)
+        self._nursery = nursery
+        #: Counts (operation, state of its event).
+        self._coverage = coverage
+        self._consumers = {}
+        #: The deliveries that consumers hold, by group and event, oldest first.
+        self.held = {}
+        self._posts = Counter()
+        self._failures = 0
+        self._letters = 0
+        self._epochs = []
+
+    async def begin(self):
+        settings, window_ms = self.model.settings, round(self.model.settings.window * HOUR_MS)
+        cleanup = {
+            "keep": {},
+            "delete": {"retention_ms": window_ms},
+            "compact": {"cleanup": "compact", "tombstone_ms": window_ms},
+        }[settings.cleanup]
+        await self.world.db.create_topic(
+            TOPIC,
+            settings.partitions,
+            max_attempts=settings.max_attempts,
+            dedup_window_ms=window_ms,
+            ack_timeout_ms=HOUR_MS // 2,
+            backoff_ms=1,
+            backoff_max_ms=1,
+            **cleanup,
+        )
+        await self.world.steady()
+        self._epochs = await self.world.epochs()
+
+    async def step(self, name, arguments):
+        """Run a step, and wait for what it causes in the background."""
+        model, had_effects = self.model, len(self.model.effects)
+        await getattr(self, name)(**arguments)
+        had_effects = max(had_effects, len(model.effects))
+        self._posts.update(event.content.payload for event in model.settle())
+        await trio.sleep(0.03)
+        if len(model.effects) < had_effects:
+            await trio.sleep(1.1)  # The relay's longest pause.
+            await eventually(audit.stored, self.world, model)
+        if len(model.letters) > self._letters:
+            self._letters = len(model.letters)
+            await eventually(audit.letters, self.world, model)
+            await trio.sleep(0.03)
+        await eventually(self._check_posts)
+
+    async def end(self):
+        """Check everything, and that all that is deliverable is delivered."""
+        await self.audit()
+        while self.held:
+            await self.step("ack", {"group": next(iter(self.held))[0], "index": 0})
+        for group in list(self.model.groups.values()):
+            while self.model.deliverable(group):
+                await self.step("work", {"group": group.name})
+        if self.model.erased_texts:
+            await audit.erased(self.world, self.model)
+        await self._close_all()
+
+    async def _check_posts(self):
+        expect("webhook", Counter(call.body for call in self.world.receiver.calls), self._posts)
+
+    def _cover(self, operation, events):
+        for event in events:
+            self._coverage.update((operation, state) for state in self.states(event))
+
+    def states(self, event):
+        """Return the columns of the coverage table that an event is in."""
+        model = self.model
+        if event.erased or event.removed:
+            return {"erased" if event.erased else "compacted"}
+        if event.state != "fired":
+            return {event.state}
+        states = set()
+        for group in model.groups.values():
+            consumer, state = self._consumers.get(group.name), model.state(group, event)
+            is_buffered = consumer and consumer.is_open and event in model.deliverable(group)
+            states.add("buffered" if is_buffered else state)
+        return states
+
+    def _named(self, id, key):  # noqa: A002
+        """Return the newest event with this id and key, whether or not it can still be found."""
+        events = self.model.events
+        return [one for one in events if one.content.id == id and key in {None, one.key}][-1:]
+
+    def _via(self, via):
+        return ENTRANCES[via](self.world)
+
+    # ---- events ------------------------------------------------------------------------------
+
+    async def publish(self, via, replace=False, partition=0, **fields):
+        content, model = Content(**fields), self.model
+        effect = Effect("replace" if replace else "publish", content)
+        if via != "transaction" and model.is_full_for(effect):
+            return
+        self._cover(effect.verb, self._named(content.id, content.key))
+        if via == "transaction":
+            await self._transact(self.world.db.transaction(), effect)
+        elif via == "kafka":
+            accepted = await Kafka(self.world).publish(content, partition)
+            expect("Kafka publish", accepted, model.publish(content, partition) != "conflict")
+        else:
+            answer = await self._via(via).publish(content, replace)
+            expect(effect.verb, answer, getattr(model, effect.verb)(content))
+
+    async def _transact(self, block, effect):
+        has_warned = await commit(block, effect)
+        answer = self.model.transact(effect)
+        if effect.verb == "publish" and answer not in {None, "conflict", "invalid"}:
+            is_dropped = answer in {"duplicate fired", "duplicate cancelled"}
+            expect("warning of a dropped publish", has_warned, is_dropped)
+        if self.world.cluster:
+            await eventually(audit.stored, self.world, self.model)
+
+    async def cancel(self, via, id, key, reach="pending", partition=0):  # noqa: A002
+        model = self.model
+        if reach != "pending" and model.now < model.leases_unknown_until:
+            return
+        self._cover("cancel" if reach == "pending" else f"cancel {reach}", self._named(id, key))
+        if via == "transaction":
+            await self._transact(self.world.db.transaction(), Effect("cancel", Content(id, key, 0)))
+        elif via == "kafka":
+            await Kafka(self.world).cancel(Content(id, key, 0), partition)
+            model.cancel_from_kafka(id, key, partition)
+        else:
+            answer = await self._via(via).cancel(id, key, reach)
+            expect(f"cancel {reach}", answer, model.cancel(id, key, reach))
+
+    async def reschedule(self, via, id, key, at):  # noqa: A002
+        model, events = self.model, self.model.matches(id, key)
+        if len(events) > 1 and any(model.outlives(one, at or model.now) for one in events):
+            return  # The others may or may not move.
+        self._cover("reschedule", self._named(id, key))
+        if via == "transaction":
+            effect = Effect("reschedule", Content(id, key, 0, at))
+            await self._transact(self.world.db.transaction(), effect)
+        else:
+            answer = await self._via(via).reschedule(id, key, at)
+            expect("reschedule", answer, model.reschedule(id, key, at))
+
+    async def cancel_where(self, via, key, end, reach):
+        model = self.model
+        if reach != "pending" and model.now < model.leases_unknown_until:
+            return
+        if reach != "pending" and any(model.may_be_kept(one, key) for one in model.events):
+            return
+        operation = "cancel_where" if reach == "pending" else f"cancel_where {reach}"
+        self._cover(operation, [one for one in model.events if key in {None, one.key}])
+        count = await self._via(via).cancel_where(key, end, reach)
+        expect(operation, count, model.cancel_where(key, end, reach))
+
+    async def get(self, via, id, key):  # noqa: A002
+        self._cover("get", self._named(id, key))
+        found = [
+            (one.partition, one.offset, one.state, one.content.payload)
+            for one in self.model.matches(id, key)
+        ]
+        expect("get", await self._via(via).get(id, key), next(iter(found), None))
+        expect("count", await self._via(via).count_pending(key), len(self.model.pending(key)))
+
+    async def erase(self, via, key):
+        self._cover("erase", [one for one in self.model.events if one.key == key])
+        found = await self._via(via).erase(key)
+        for number, allowed in zip(found, self.model.erase(key), strict=True):
+            expect("erase", number, allowed)
+
+    async def await_erasure(self):
+        await audit.erased(self.world, self.model)
+
+    async def limit_pending(self, via, count):
+        if self.model.settings.partitions == 1:
+            await self._via(via).update_topic({"max_pending": count})
+            self.model.max_pending = count
+
+    # ---- groups ------------------------------------------------------------------------------
+
+    async def create_group(self, via, group, mode, consumer, start):
+        groups = self.model.groups
+        if group in groups or consumer == "webhook" in {one.consumer for one in groups.values()}:
+            return
+        self._cover("create_group", self.model.events)
+        await self._via(via).create_group(group, mode, start)
+        await audit.fired(self.world, self.model)
+        self.model.create_group(group, mode, consumer, start)
+        if consumer == "webhook":
+            await self.world.db.webhooks.create(TOPIC, group, URL)
+        else:
+            self._consumers[group] = CONSUMERS[consumer](self.world, self._nursery, groups[group])
+
+    async def reset_group(self, via, group, to):
+        if group in self._consumers:
+            self._cover("reset_group", self.model.events)
+            await self._close(group)
+            await self._via(via).reset_group(group, to)
+            await audit.fired(self.world, self.model)
+            self.model.reset_group(group, to)
+            self._drop_held(group)
+
+    async def delete_group(self, via, group):
+        if group in self._consumers and not self.model.running(self.model.groups[group]):
+            await self._close(group)
+            await trio.sleep(3)  # The member that stands for HTTP consumers leaves.
+            await self._via(via).delete_group(group)
+            del self.model.groups[group], self._consumers[group]
+            self._drop_held(group)
+
+    async def pause_group(self, via, group, paused):
+        if own := self.model.groups.get(group):
+            self._cover("pause_group", self.model.events)
+            await self._via(via).pause_group(group, paused)
+            own.paused = paused
+            await trio.sleep(0.1)
+
+    async def limit_group(self, via, group, rate, concurrency):
+        if own := self.model.groups.get(group):
+            # The limit includes buffered events, which the model does not know.
+            own.concurrency = concurrency if own.consumer == "http" else None
+            settings = {"rate": rate, "concurrency": own.concurrency}
+            await self._via(via).update_group(group, settings)
+
+    async def retry_now(self, via, group, id):  # noqa: A002
+        if own := self.model.groups.get(group):
+            if any(one.attempt != one.logged_attempt for one in own.outcomes.values()):
+                await self._close(group)  # The attempt of a buffered retry would not be logged.
+            self._cover("retry_now", self._named(id, None) if id else self.model.events)
+            count = await self._via(via).retry_now(group, id)
+            expect("retry_now", count, self.model.retry_now(own, id))
+
+    async def handle_letter(self, via, action, id):  # noqa: A002
+        model = self.model
+        letters = [one for one in model.listed_letters() if one.content.id == id]
+        if len(letters) != 1:
+            return
+        [letter], count = letters, 1
+        is_change = letter.group in {"(cancel)", "(reschedule)"}
+        if action == "redrive" and (is_change or not letter.content.key or model.max_pending):
+            return
+        found = await self._via(via).handle_letter(action, id, None)
+        if action == "retry":
+            count = model.retry_letter(letter)
+        elif action == "redrive":
+            model.redrive_letter(letter)
+        else:
+            letter.listed = False
+        expect(f"dlq {action}", found, count)
+
+    # ---- consuming ---------------------------------------------------------------------------
+
+    async def receive(self, group):
+        """Take the next event, and return it. One must arrive if the model has any."""
+        if (consumer := self._consumers.get(group)) is None:
+            return None
+        model, own = self.model, self.model.groups[group]
+        self._cover("receive", model.events)
+        allowed = {(one.partition, one.offset): one for one in model.deliverable(own)}
+        is_owed = model.is_owed(own)
+        if (got := await consumer.receive(PATIENCE_S if is_owed else 0.1)) is None:
+            expect("missing delivery", None, set(allowed) if is_owed else None)
+            return None
+        expect("delivery", (got.partition, got.offset), set(allowed))
+        content = (event := allowed[got.partition, got.offset]).content
+        wanted = own.outcomes[event].attempt, content.id or got.message_id, content.payload
+        expect("delivered event", (got.attempt, got.message_id, got.payload), wanted)
+        expect("keys that missed their turns", model.deliver(own, event), [])
+        self.held[group, event] = got
+        return event
+
+    async def work(self, group):
+        """Take the next event and ack it."""
+        if await self.receive(group):
+            await self.ack(group, -1)
+
+    async def struggle(self, group, times):
+        """Take events and fail them, with a retry at once, several times in a row."""
+        for _ in range(times):
+            if await self.receive(group):
+                await self.step("nack", {"group": group, "index": -1})
+
+    def _take_held(self, group, index, operation):
+        events = [event for name, event in self.held if name == group]
+        if not events:
+            return None, None
+        event = events[index % len(events)]
+        self._cover(operation, [event])
+        return event, self.held.pop((group, event))
+
+    def _drop_held(self, group):
+        self.held = {place: got for place, got in self.held.items() if place[0] != group}
+
+    async def ack(self, group, index):
+        """Ack a delivery. It counts even if its lease has ended."""
+        event, got = self._take_held(group, index, "ack")
+        if event:
+            await self._consumers[group].ack(got)
+            self.model.ack(self.model.groups[group], event)
+
+    async def nack(self, group, index, hours=0, counts=True, final=False):
+        event, got = self._take_held(group, index, "nack")
+        model, own = self.model, self.model.groups.get(group)
+        if event and (event.erased or own.outcomes[event].state == "running"):
+            self._failures += 1
+            reason, delay = f"<failure {self._failures}>", max(0, hours - 0.5)
+            await self._consumers[group].nack(got, reason, delay * 3600, counts, final)
+            retry_at = delay and model.now + delay
+            model.fail(own, event, reason, retry_at=retry_at, counts=counts, final=final)
+
+    async def release(self, group, index):
+        if group in self._consumers and self.model.groups[group].consumer == "native":
+            event, got = self._take_held(group, index, "release")
+            if event:
+                got.handle.release()
+                self.model.release(self.model.groups[group], event)
+
+    async def transact(self, group, index, verb, **fields):
+        """Ack a delivery together with an effect. An erased event's lease has ended."""
+        model, own = self.model, self.model.groups.get(group)
+        effect = Effect(verb, Content(**fields))
+        if not own or own.consumer != "native" or model.max_pending or model.effects:
+            return
+        if verb == "reschedule" and len(model.matches(fields["id"], fields["key"])) > 1:
+            return
+        event, got = self._take_held(group, index, "transact")
+        if event:
+            try:
+                await self._transact(got.handle.transaction(), effect)
+            except LeaseLost:
+                expect("lost lease", event.erased, True)
+            else:
+                model.ack(own, event)
+
+    async def flood(self, group):
+        """Check that a limited group passes over many expired events at little cost each."""
+        model, own = self.model, self.model.groups.get(group)
+        if self.world.cluster or not own or own.consumer != "http" or len(model.events) > FLOOD:
+            return
+        await self.limit_group("native", group, 5, None)
+        content = Content(None, "flood", 0, model.now - 1.5, model.now - 0.5)
+        times = {"schedule_ts": to_ms(content.at), "expires_ts": to_ms(content.expires)}
+        stale = Event(payload=b"", key=content.key, meta={"h": ""}, **times)
+        await self.world.db.publish_many(TOPIC, [stale] * FLOOD)
+        model.flood(content, FLOOD)
+        calls = Counter()
+        sys.setprofile(lambda _frame, kind, _arg: calls.update([kind]))
+        try:
+            got = not model.deliverable(own) and await self._consumers[group].receive(1)
+        finally:
+            sys.setprofile(None)
+        expect("delivery", got or None, None)
+        expect("cost of expired events", calls["call"], range(FLOOD * CALLS_PER_EVENT))
+
+    async def _close(self, group):
+        """Have a native consumer leave, which releases the events that it holds."""
+        if self._consumers[group].is_open:
+            await self._consumers[group].close()
+            for event in self.model.running(own := self.model.groups[group]):
+                self.model.release(own, event)
+            self._drop_held(group)
+            await trio.sleep(0.03)
+
+    async def _close_all(self):
+        for group in self._consumers:
+            await self._close(group)
+
+    # ---- time and faults ---------------------------------------------------------------------
+
+    async def advance(self, hours):
+        model = self.model
+        self._cover("advance", model.events)
+        await self._close_all()
+        await self.world.revive()
+        # Suspending a cluster may change its leaders, before or after the leases run out.
+        while self.world.cluster and self.held:
+            await self.step("nack", {"group": next(iter(self.held))[0], "index": 0})
+        await trio.sleep(0.3)  # For acks that nobody awaits.
+        if model.settings.cleanup == "compact":
+            await audit.fired(self.world, model)
+        await self.world.advance_to(model.now + hours)
+        if model.settings.cleanup != "keep":
+            await self.world.age()
+        await self._note_new_leaders()
+        model.advance(hours)
+        # Only a retry that is still waiting can be acked late.
+        self.held = {
+            (name, event): got
+            for (name, event), got in self.held.items()
+            if model.state(model.groups[name], event) == "retrying"
+        }
+        if model.settings.cleanup != "keep":
+            self._posts.update(event.content.payload for event in model.settle())
+            await eventually(audit.fired, self.world, model)
+
+    async def restart(self, how, partition):
+        if self.world.cluster and how == "restore":
+            return
+        self._cover("restart", self.model.events)
+        await self._close_all()
+        await trio.sleep(0.3)
+        await self.world.restart(how, partition)
+        await self._note_new_leaders(restarted=not self.world.cluster)
+        for group in self.model.groups.values():
+            if how == "restore" and group.consumer == "webhook":  # Backups leave out its secret.
+                await self.world.db.webhooks.rotate(TOPIC, group.name)
+
+    async def strand(self, **fields):
+        """Lose a publish with its leader, which keeps a copy when it returns."""
+        content = Content(**fields)
+        if self.world.cluster:
+            await self._close_all()
+            await trio.sleep(0.3)
+            await self.world.strand(self.model.home(content.id, content.key), http_event(content))
+            self.model.note_texts(content)
+            await self._note_new_leaders()
+
+    async def _note_new_leaders(self, *, restarted=False):
+        before, self._epochs = self._epochs, await self.world.epochs()
+        for partition, epoch in enumerate(self._epochs):
+            if restarted or epoch != before[partition]:
+                self.model.lose_leases(partition)
+                self.held = {
+                    (name, event): got
+                    for (name, event), got in self.held.items()
+                    if not (event.erased and event.partition == partition)
+                }
+
+    async def audit(self, fetch=None):
+        self._cover("audit", self.model.events)
+        await audit.everything(self.world, self.model)
+        if fetch is not None:
+            await audit.fetched(self.world, self.model, fetch)

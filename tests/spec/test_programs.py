@@ -1,0 +1,163 @@
+"""Short programs in which features meet. The model says what each must do."""
+
+import pytest
+
+from tests.spec.model import Settings
+from tests.spec.programs import Program, run
+
+CHANGES = ("native", "blocking", "http", "transaction")
+
+
+def check(*steps, nodes=1, **settings):
+    run(Program(Settings(**settings), list(steps), nodes))
+
+
+def step(name, **arguments):
+    return name, arguments
+
+
+def publish(number, key="ann", via="native", **fields):
+    return step(
+        "publish", **{"id": f"e{number}", "number": number, "key": key, "via": via} | fields
+    )
+
+
+def group(mode="shared", consumer="native", name="g"):
+    fields = {"via": "native", "group": name, "start": "earliest"}
+    return step("create_group", mode=mode, consumer=consumer, **fields)
+
+
+def nack(**how):
+    return step("nack", group="g", index=0, **how)
+
+
+def advance(hours):
+    return step("advance", hours=hours)
+
+
+RECEIVE, AUDIT = step("receive", group="g"), step("audit")
+ERASE = step("erase", via="native", key="ann")
+
+
+@pytest.mark.parametrize("via", CHANGES)
+def test_another_key_changes_nothing(via):
+    target = {"via": via, "id": "e1", "key": "bob"}
+    check(
+        publish(1, at=1.5),
+        step("cancel", **target),
+        step("reschedule", **target, at=None),
+        publish(2, **target, replace=True),
+    )
+
+
+def test_a_kafka_record_with_another_key_cancels_only_that_keys_event():
+    check(
+        publish(1, "ann", "kafka", at=1.5, partition=0),
+        publish(2, "bob", "kafka", id="e1", at=1.5, partition=1),
+        step("cancel", via="kafka", id="e1", key="bob", partition=0),
+        partitions=2,
+    )
+
+
+@pytest.mark.parametrize("via", CHANGES)
+def test_a_replacement_finds_an_event_that_kafka_placed(via):
+    placed = [publish(n + 1, via="kafka", id="a", at=1.5, partition=n) for n in range(3)]
+    check(placed[0], publish(4, via=via, id="a", at=2.5, replace=True), partitions=3)
+    check(placed[1], publish(4, via=via, id="a", at=2.5, replace=True), partitions=3)
+
+
+def test_an_erasure_reaches_more_failures_than_a_story_shows():
+    check(group(), publish(1), step("struggle", group="g", times=12), ERASE, max_attempts=20)
+
+
+def test_an_erasure_reaches_failures_from_before_a_reset():
+    reset = step("reset_group", via="native", group="g", to="earliest")
+    check(group(), publish(1), RECEIVE, nack(), reset, RECEIVE, nack(), ERASE)
+
+
+@pytest.mark.parametrize("consumer", ["native", "http"])
+def test_a_handler_that_fails_after_the_erasure_leaves_no_text(consumer):
+    check(group(consumer=consumer), publish(1), RECEIVE, ERASE, nack())
+
+
+@pytest.mark.parametrize("cleanup", ["delete", "compact"])
+def test_an_erasure_reaches_failures_that_outlive_their_event(cleanup):
+    failing = step("struggle", group="g", times=2), step("work", group="g")
+    check(group(), publish(1), advance(3), *failing, ERASE, advance(25), cleanup=cleanup)
+
+
+def test_an_erased_event_leaves_the_buffer():
+    check(group(), publish(1, "bob"), publish(2), RECEIVE, ERASE, RECEIVE)
+
+
+def test_an_erased_retry_does_not_block_its_key():
+    check(group("keyed"), publish(1), RECEIVE, nack(hours=5), ERASE, publish(2), RECEIVE)
+
+
+@pytest.mark.parametrize("how", ["stop", "rebuild"])
+def test_an_erasure_drops_an_effect_that_waits(how):
+    check(
+        step("limit_pending", via="native", count=1),
+        publish(1, "bob", at=0.5),
+        publish(2, "eve", "transaction", at=1.5),
+        publish(3, "ann", "transaction", at=1.5),
+        ERASE,
+        step("await_erasure"),
+        step("restart", how=how, partition=0),
+        advance(3),
+    )
+
+
+@pytest.mark.slow
+def test_an_erasure_reaches_a_saved_tail():
+    check(publish(1, "bob"), step("strand", id="lost", key="ann", number=2), ERASE, nodes=3)
+
+
+@pytest.mark.parametrize("via", ["native", "http"])
+def test_a_waiting_retry_can_be_stopped(via):
+    failed = group("keyed"), publish(1), publish(2), RECEIVE, nack(hours=5)
+    stop = step("cancel", via=via, id="e1", key="ann", reach="retries")
+    check(*failed, stop, AUDIT, stop, RECEIVE, step("restart", how="rebuild", partition=0))
+    check(*failed, step("cancel_where", via=via, key="ann", end=None, reach="retries"))
+
+
+def test_stopping_retries_follows_a_retried_dead_letter():
+    retry = step("handle_letter", via="native", action="retry", id="e1")
+    stop = step("cancel", via="native", id="e1", key=None, reach="retries")
+    check(group(), publish(1), RECEIVE, nack(final=True), retry, RECEIVE, nack(hours=5), stop)
+
+
+def test_retries_take_their_keys_turn():
+    failing = step("struggle", group="g", times=8)
+    check(group("fair", "http"), publish(1), publish(2, "bob"), failing, max_attempts=20)
+
+
+def test_a_fair_group_keeps_the_order_of_a_key_when_its_member_leaves():
+    check(group("fair"), publish(1), publish(2), RECEIVE, publish(3), advance(1))
+
+
+@pytest.mark.parametrize("mode", ["shared", "fair"])
+def test_a_rate_does_not_slow_passing_over_expired_events(mode):
+    check(group(mode, "http"), step("flood", group="g"), publish(1), RECEIVE)
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_an_expired_retry_does_not_block_its_key(restarts):
+    failed = group("keyed"), publish(1, expires=1.5), publish(2), RECEIVE, nack(hours=30)
+    check(*failed, *[step("restart", how="crash", partition=0)] * restarts, advance(3), RECEIVE)
+
+
+def test_an_expired_event_does_not_become_a_dead_letter():
+    check(group(consumer="http"), publish(1, expires=0.5), RECEIVE, advance(1), max_attempts=1)
+
+
+def test_a_tombstone_outlasts_the_values_of_its_key():
+    deleted = publish(1), publish(0), advance(1), advance(25)
+    check(*deleted, advance(1), advance(3), advance(25), cleanup="compact")
+
+
+def test_a_transaction_reports_a_publish_that_repeats_an_ended_event():
+    again = {"id": "e1", "key": "ann", "number": 1}
+    repeat = step("transact", group="g", index=0, verb="publish", **again)
+    check(group(), publish(1), publish(2), step("work", group="g"), RECEIVE, repeat, partitions=3)
+    check(publish(1, at=1.5), publish(1, via="transaction", at=1.5), partitions=3)

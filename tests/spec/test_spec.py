@@ -1,0 +1,66 @@
+"""A few random programs, and the tests of the specification itself."""
+
+import ast
+from collections import Counter
+
+import pytest
+
+from chronosdb.client import Client
+from chronosdb.node.frontends.http.routes import ENDPOINTS
+from tests.spec import coverage
+from tests.spec.audit import Disagreement
+from tests.spec.model import Model, Settings
+from tests.spec.programs import Program, explore, run, shrink
+from tests.spec.rules import Rules
+from tests.support.soak import soak_after
+from tests.tidy.repository import read
+
+
+def agrees(seed, nodes):
+    program, error = explore(seed, nodes)
+    if error is not None:
+        error.add_note(f"python -m tests.spec --nodes {nodes} --seeds {seed} shrinks {program}")
+        raise error
+
+
+@pytest.mark.parametrize("seed", soak_after(30, range(1, 101)))
+def test_a_node_agrees_with_the_model(seed):
+    agrees(seed, 1)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", soak_after(2, range(1, 5)))
+def test_a_cluster_agrees_with_the_model(seed):
+    agrees(seed, 3)
+
+
+def test_a_seed_always_gives_the_same_program():
+    first, second = Counter(), Counter()
+    assert explore(7, 1, first) == explore(7, 1, second)
+    assert first == second
+
+
+def test_a_disagreement_shrinks_to_the_steps_that_cause_it(monkeypatch):
+    monkeypatch.setattr(Model, "reschedule", lambda *_: {"not_found"})
+    cause = [
+        ("publish", {"via": "native", "id": "a", "key": None, "number": 1, "at": 0.5}),
+        ("reschedule", {"via": "http", "id": "a", "key": None, "at": 1.5}),
+    ]
+    program = Program(Settings(), [("audit", {}), cause[0], ("audit", {}), cause[1]])
+    with pytest.raises(Disagreement) as caught:
+        run(program)
+    assert shrink(program, caught.value)[0].steps == cause
+
+
+def test_every_public_call_has_a_rule_or_an_exemption():
+    public = {name for name in vars(Client) if not name.startswith("_")}
+    public |= {endpoint.handler.__name__ for endpoint in ENDPOINTS}
+    assert public == coverage.RULES.keys() ^ coverage.EXEMPT.keys()
+    assert all(hasattr(Rules, rule) for rule in coverage.RULES.values())
+
+
+def test_the_model_imports_only_the_standard_library():
+    nodes = list(ast.walk(ast.parse(read("tests/spec/model.py"))))
+    modules = {one.module for one in nodes if isinstance(one, ast.ImportFrom)}
+    modules |= {name.name for one in nodes if isinstance(one, ast.Import) for name in one.names}
+    assert not {module.partition(".")[0] for module in modules} & {"chronosdb", "tests"}
