@@ -45,6 +45,7 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--controls", is_flag=True, help="Pause and limit groups in all seeds, not every 13th."
 )
+@click.option("--keys", is_flag=True, help="Add erasure, compaction and a webhook to all seeds.")
 @click.option(
     "--sick-disks", is_flag=True, help="Hang and slow disks in all seeds, not every fifth."
 )
@@ -64,6 +65,7 @@ def main(
     transactions: bool,
     withdrawals: bool,
     controls: bool,
+    keys: bool,
     sick_disks: bool,
     slow_nodes: bool,
 ) -> None:
@@ -77,6 +79,7 @@ def main(
         transactions=transactions,
         withdrawals=withdrawals,
         controls=controls,
+        keys=keys,
         sick_disks=sick_disks,
         slow_nodes=slow_nodes,
     )
@@ -92,7 +95,7 @@ def main(
     began_s = perf_counter()
     total = campaign(range(int(first), int(last) + 1), jobs, float(share) / 100, run_one, console)
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
-    options += " --withdrawals" * withdrawals + " --controls" * controls
+    options += " --withdrawals" * withdrawals + " --controls" * controls + " --keys" * keys
     options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)

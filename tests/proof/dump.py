@@ -34,8 +34,13 @@ from tests.proof.history import Recorder, content_of
 from tests.proof.metadata_view import metadata_view
 
 _OPTIONS: Final = LogOptions()
-#: Transactions are judged by their effects, not by these records. A FAILURE changes no delivery.
+#: The topics of `keys.py`. Each replica rewrites their logs in its own time, so they are left out.
+REWRITTEN_TOPICS: Final = frozenset({"people", "people.dlq", "balances"})
+#: Transactions, erasures and compactions are judged by their effects, not by these records. A FAILURE
+#: changes no delivery.
 _BOOKKEEPING: Final = {
+    Kind.ERASE,
+    Kind.KEEP,
     Kind.FAILURE,
     Kind.RECEIPT,
     Kind.ENQUEUE,
@@ -57,7 +62,8 @@ def dump(
     for directory in find_live_logs(disk, DataDir(data_dir).partitions):
         topic_id, partition = directory.rpartition("/")[2].split("-")
         topic = topics.get(int(topic_id), f"deleted {topic_id}")
-        dump_log(recorder, disk, directory, topic, int(partition))
+        if topic not in REWRITTEN_TOPICS:
+            dump_log(recorder, disk, directory, topic, int(partition))
 
 
 def dump_log(recorder: Recorder, disk: Disk, directory: str, topic: str, partition: int) -> None:

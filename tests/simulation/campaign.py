@@ -38,6 +38,7 @@ class Campaign:
     transactions: Counter[str] = field(default_factory=Counter)
     withdrawals: Counter[str] = field(default_factory=Counter)
     controls: Counter[str] = field(default_factory=Counter)
+    keys: Counter[str] = field(default_factory=Counter)
     violations: dict[int, tuple[str, ...]] = field(default_factory=dict)
     digests: dict[int, str] = field(default_factory=dict)
     replayed: int = 0
@@ -60,6 +61,7 @@ class Campaign:
         self.faults.update(result.faults)
         self.withdrawals.update(result.withdrawals)
         self.controls.update(result.controls)
+        self.keys.update(result.keys)
         if result.transactions:
             self.transactions.update({"seeds": 1, **result.transactions})
         if result.violations:
@@ -117,6 +119,7 @@ def show(total: Campaign, elapsed_s: float, again: str, console: Console) -> Non
         *((f"I20: {kind}", f"{number:,}") for kind, number in total.transactions.items()),
         *((f"I4: {kind}", f"{number:,}") for kind, number in sorted(total.withdrawals.items())),
         *((f"I24: {kind}", f"{number:,}") for kind, number in total.controls.items()),
+        *((kind, f"{number:,}") for kind, number in total.keys.items()),
         ("run twice", f"{total.replayed}, {len(total.differing)} with a different digest"),
         ("violations", f"in {len(total.violations)} seeds"),
     ]

@@ -26,6 +26,7 @@ from chronosdb.testing.network import (
 from chronosdb.testing.random_source import Random
 from tests.simulation.leaping_clock import call_at
 from tests.simulation.trace import Trace
+from tests.support.webhooks import ADDRESS
 
 
 @final
@@ -343,6 +344,11 @@ class Interface:
         assert (host, port) != ("", 0)
         await trio.lowlevel.checkpoint()
         return [self._network.listen(self._machine, port)]
+
+    async def resolve(self, _host: str) -> list[str]:
+        """Return the address of the only named host, which is a webhook's endpoint."""
+        await trio.lowlevel.checkpoint()
+        return [ADDRESS]
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
         return await self._network.dial(self._machine, host, port)

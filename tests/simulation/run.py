@@ -22,6 +22,7 @@ from tests.proof.history import read_history
 from tests.proof.pipeline import STAGES
 from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher, Withdrawer
 from tests.simulation.ending import Ending
+from tests.simulation.keys import KeysWorkload
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
@@ -57,6 +58,8 @@ class Result:
     withdrawals: Mapping[str, int]
     #: The checker's counts for I24.
     controls: Mapping[str, int]
+    #: What it judged of erasures, compacted topics and webhooks.
+    keys: Mapping[str, int]
     violations: tuple[str, ...]
     history: bytes = field(repr=False)
 
@@ -70,6 +73,7 @@ def run(
     transactions: bool = False,
     withdrawals: bool = False,
     controls: bool = False,
+    keys: bool = False,
     sick_disks: bool = False,
     slow_nodes: bool = False,
 ) -> Result:
@@ -87,6 +91,7 @@ def run(
             config = replace(config, transactions=config.transactions or transactions)
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
             config = steered(config, seed) if controls else config
+            config = replace(config, keys=config.keys or keys)
             if sick_disks:
                 config = replace(config, faults={**config.faults, SICK_DISK: trouble_s / 10})
             if slow_nodes:
@@ -114,6 +119,12 @@ def run(
         dict(checked.get("I20", {})),
         {kind: count for kind, count in dict(checked.get("I4", {})).items() if "withdraw" in kind},
         dict(checked.get("I24", {})),
+        {
+            kind: count
+            for invariant, counts in checked.items()
+            for kind, count in counts.items()
+            if invariant == "I25" or "webhook" in kind or "compact" in kind
+        },
         tuple(violations),
         history,
     )
@@ -156,7 +167,12 @@ async def _scenario(world: World, trouble_s: float) -> None:
         if feeder := Feeder(world) if world.swarm.transactions else None:
             await feeder.create_topics(db)
             actors += [feeder, *(Stage(world, stage) for stage in STAGES)]
+        if keys := KeysWorkload(world) if world.swarm.keys else None:
+            await keys.create(db.client)
+            actors += keys.actors
     async with trio.open_nursery() as living:
+        if keys:
+            living.start_soon(keys.serve_endpoint)
         publishing = trio.Event()
         living.start_soon(_until_all_have_ended, actors, publishing)
         living.start_soon(Tracer(world).run)
@@ -167,6 +183,8 @@ async def _scenario(world: World, trouble_s: float) -> None:
         await ending.wait_until_quiet(publishing)
         if feeder:
             await feeder.wait_for_outputs(ending.bound_ms / 1000)
+        if keys:
+            await keys.finish(ending.bound_ms / 1000)
         living.cancel_scope.cancel()
     if world.swarm.thorough:
         await ending.rebuild_views()

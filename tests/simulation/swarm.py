@@ -113,6 +113,8 @@ class Swarm:
     withdrawals: bool
     #: Whether an operator pauses and limits the groups; see `steered`.
     controls: bool = False
+    #: Whether keys are erased, a topic is compacted and a webhook is called, beside the rest.
+    keys: bool = False
 
 
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:

@@ -89,3 +89,13 @@ def test_a_standalone_node_refuses_a_shortened_log() -> None:
     result = run(14, trouble_s=10)
     assert result.violations == ()
     assert "I14 checked" in result.faults
+
+
+@pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.parametrize(("nodes", "seed"), [(1, 2), (3, 3)])
+def test_erasure_compaction_and_a_webhook_survive_faults(nodes: int, seed: int) -> None:
+    result = run(seed, trouble_s=10, nodes=nodes, keys=True)
+    assert result.violations == ()
+    for kind in ("erased keys searched for", "events for a webhook", "loads of a compacted topic"):
+        assert result.keys[kind]

@@ -27,6 +27,7 @@ from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.network import Network
 from tests.simulation.swarm import Swarm
 from tests.simulation.trace import Trace
+from tests.support.webhooks import ALLOW
 
 #: The initial wall time, in 2030.
 START_MS: Final = 1_900_000_000_000
@@ -201,9 +202,10 @@ class World:
     def _computer(self, name: str, others: Sequence[str]) -> Computer:
         rng, most_ms = self._clock_rng, _SYNCHRONIZED_MS
         apart_ms = rng.randint(-most_ms, most_ms) if self.is_cluster else 0
+        own = {**ALLOW, "erasure_delay_ms": 500} if self.swarm.keys else {}
         return Computer(
             self._around,
-            {**self.swarm.settings, **self._place_of(name, others)},
+            {**self.swarm.settings, **own, **self._place_of(name, others)},
             name=name,
             start_ms=START_MS + int(self._clock.current_time() * 1000) + apart_ms,
             random=self.rng(name),

@@ -60,6 +60,7 @@ def _described(name: str, fault: Fault) -> str:
 @click.option("--retention", "retention_s", type=click.FloatRange(min=0), default=0.0,
               help="Seconds; 0 keeps everything.")  # fmt: skip
 @click.option("--secure", is_flag=True, help="Give a cluster TLS and authentication.")
+@click.option("--keys", is_flag=True, help="Add erasure, compaction and a webhook.")
 @click.option("--node-options", default="", help="Such as '--fsync periodic', which loses data.")
 @click.option("--keep", is_flag=True, help="Keep the history and data even if the run passes.")
 @click.option("--out", type=click.Path(path_type=Path), help="Write the result here, as JSON.")

@@ -15,6 +15,7 @@ _MEMORY_MIB_MAX: Final = 400
 #: For each node: preallocated files, and an event's share of the log, index and views.
 _DISK_BYTES_FIXED: Final = 32 * 2**20
 _DISK_BYTES_PER_EVENT: Final = 1500
+_DISK_BYTES_FOR_KEYS: Final = 128 * 2**20
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +38,8 @@ class Plan:
     healed_ms: int = HEALED_MS
     #: Whether a cluster uses TLS and authentication.
     secure: bool = False
+    #: Whether keys are erased, a topic is compacted and a webhook is called, beside the rest.
+    keys: bool = False
 
     @property
     def horizon_ms(self) -> int:
@@ -86,6 +89,7 @@ class Result:
         if nodes == 1 and self.memory_mib["n1"][0] > _MEMORY_MIB_MAX:
             found.append(f"the node took over {_MEMORY_MIB_MAX} MiB of memory")
         allowed = _DISK_BYTES_FIXED + _DISK_BYTES_PER_EVENT * self.counts.get("published", 0)
+        allowed += _DISK_BYTES_FOR_KEYS * self.plan.keys
         if self.disk_bytes > nodes * allowed:
             found.append(f"the nodes took over {allowed // 2**20} MiB of disk each")
         return found

@@ -22,6 +22,7 @@ from tests.process.load import members, work
 from tests.process.load.display import show_progress
 from tests.process.load.faults import FAULTS, SICK_DISK
 from tests.process.load.gauges import Gauges, folder_bytes
+from tests.process.load.keys import Endpoint, KeysWorkload
 from tests.process.load.plan import SETTINGS, Plan, Result
 from tests.process.load.stage import Stage, Standalone
 from tests.process.load.traces import record_traces
@@ -59,6 +60,8 @@ class Load:
         self._plan = plan
         self._alone = plan.nodes == 1
         self._host = ExitStack()
+        # In a network namespace, the node's loopback address is not the endpoint's.
+        self._endpoint = Endpoint() if plan.keys and "cut" not in plan.faults else None
         self.cluster = self._nodes(directory)
         if SICK_DISK & {*plan.faults}:
             self.cluster.delay_syncs(SyncDelay(directory / "sync-delay"))
@@ -74,6 +77,7 @@ class Load:
             batch_size=max(300, round(plan.rate / 5)),
         )
         self.stage = Stage(self.world, self.cluster, self.world.rng("faults"), plan.every_s)
+        self._keys = KeysWorkload(self.world, self._endpoint) if plan.keys else None
         self.pulse = self.stage.pulse
         self.gauges = Gauges()
         self.disk_bytes = 0
@@ -81,10 +85,12 @@ class Load:
 
     def _nodes(self, directory: Path) -> Cluster:
         plan, home = self._plan, directory / "nodes"
+        options = plan.options + (("--erasure-delay", "1s") if plan.keys else ())
+        options += self._endpoint.options if self._endpoint else ()
         if self._alone:
-            return Standalone(home, plan.options, plan.faults, self._host)
+            return Standalone(home, options, plan.faults, self._host)
         pki = Pki(directory / "pki") if plan.secure else None
-        return Cluster(home, plan.options, cables=CableProcess(), pki=pki)
+        return Cluster(home, options, cables=CableProcess(), pki=pki)
 
     def run(self) -> None:
         """Run the load, and append the nodes' logs to the history."""
@@ -114,7 +120,12 @@ class Load:
                     nursery.start_soon(members.shared, world, number)
                 nursery.start_soon(self.gauges.run, self.cluster)
                 nursery.start_soon(show_progress, world, plan.seconds)
+                if self._keys:
+                    await self._keys.start(nursery, replication=plan.nodes)
                 await self._work()
+                if self._keys:
+                    homes = [node.process.data_dir for node in self.cluster.nodes.values()]
+                    self.stage.problems += await self._keys.finish(homes)
                 await self._drain()
                 nursery.cancel_scope.cancel()
             if self._alone:
@@ -141,6 +152,8 @@ class Load:
                 nursery.start_soon(work.steps, world, publisher.step, name, timeout_s)
             for client in clients:
                 nursery.start_soon(work.steps, world, client.step, type(client).__name__.lower())
+            for step in (self._keys.serve_users, self._keys.change_balances) if self._keys else ():
+                nursery.start_soon(work.steps, world, step, step.__name__)
             nursery.start_soon(self.pulse.run)
             await self.pulse.wait_for_success(trio.current_time())
             await self.disturb()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -88,3 +89,13 @@ def test_naming_an_unavailable_fault_is_an_error(faults: str, error: str) -> Non
     ended = CliRunner().invoke(main, ["--faults", faults])
     assert ended.exit_code == 2
     assert error in ended.output
+
+
+@pytest.mark.soak
+def test_erasure_compaction_and_a_webhook_survive_kills(tmp_path: Path) -> None:
+    result, verdict = run_load(tmp_path, replace(short("kill,stop,views", 3), keys=True))
+    assert verdict.violations == []
+    assert result.kept, result.summary()
+    assert result.judged["I25"]["erased keys searched for"]
+    assert result.judged["I4"]["events for a webhook"]
+    assert result.judged["I12"]["loads of a compacted topic"]

@@ -15,6 +15,7 @@ from tests.proof.checker.controls import check_controls
 from tests.proof.checker.dedup import check_dedup
 from tests.proof.checker.durable import check_durable
 from tests.proof.checker.intake import read_tables
+from tests.proof.checker.keys import check_keys
 from tests.proof.checker.liveness import check_clock, check_liveness
 from tests.proof.checker.logs import read_logs
 from tests.proof.checker.nodes import check_nodes
@@ -54,6 +55,7 @@ _CHECKS = (
     check_attempts,
     check_transactions,
     check_controls,
+    check_keys,
 )
 
 

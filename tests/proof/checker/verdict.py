@@ -33,6 +33,7 @@ INVARIANTS: Final = {
     "I19": "only handled events use attempts; one that kills workers fails alone",
     "I20": "a transaction takes effect completely and once, or not at all",
     "I24": "paused and limited groups keep their limits, and fair keys take turns",
+    "I25": "an erased key is not read again, and leaves every disk",
 }
 #: The number of violations per invariant that are kept in detail. All are counted.
 KEPT: Final = 20
