@@ -413,3 +413,13 @@ def test_many_retries_become_due_in_steps_and_in_order():
     assert group.next_event_ms() == 5
     assert group.has_work(count, 5)
     assert group.next_event_ms() == 15
+
+
+def test_an_event_stays_given_up_until_its_dead_letter_is_committed() -> None:
+    group = queue()
+    group.take(1, 2, 2, 0)
+    group.fail(0, 1, 1, 1, now_ms=0, unit=0.0, final=True)
+    group.ack(0, 2)
+    assert (group.is_parked(0), group.is_given_up(0), group.is_given_up(1)) == (False, True, False)
+    group.commit(0, 2)
+    assert not group.is_given_up(0)

@@ -89,6 +89,7 @@ class GroupQueue:
         "_parked",
         "_retries",
         "_returned_end",
+        "_unparked",
         "policy",
         "present",
         "suspects",
@@ -119,6 +120,8 @@ class GroupQueue:
         # disjoint, and together with the settled ones are all below `_fresh` and all of `_ahead`.
         self._acked = RunSet()
         self._parked = RunSet()
+        #: The positions that went from `_parked` to `_acked`, and perhaps further.
+        self._unparked = RunSet()
         self._leases = LeaseTable()
         # While there are any, nothing is delivered, so that their events keep their order.
         self._departures: dict[int, _Departure] = {}
@@ -186,6 +189,10 @@ class GroupQueue:
     def is_parked(self, position: int) -> bool:
         """Return whether the event numbered `position` is waiting to be dead-lettered."""
         return position in self._parked
+
+    def is_given_up(self, position: int) -> bool:
+        """Return whether an event is parked, or was until an ack that is not committed yet."""
+        return self.is_parked(position) or (position in self._unparked and position in self._acked)
 
     def untouched(self, start: int, stop: int) -> list[Run]:
         """Return the events numbered `[start, stop)` that wait for their first delivery."""
@@ -282,6 +289,11 @@ class GroupQueue:
         for run in self._delivered(start, stop, end):
             for unsettled in self._cursor.unsettled(*run):
                 acked += self._acked.add(*unsettled)
+        if self._parked and (
+            found := [one for run in acked for one in self._parked.overlaps(*run)]
+        ):
+            kept = (one for run in self._unparked for one in self._acked.overlaps(*run))
+            self._unparked = RunSet([*kept, *found])
         for run in acked:
             self._forget(*run)
             self._reserve(*run)

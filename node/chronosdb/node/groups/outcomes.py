@@ -93,7 +93,7 @@ class OutcomeReader:
         """Return an event's outcome without its failures. The group must exist."""
         leader, queue = self._leader, self._leader.dispatcher.queue(group)
         state = settled_state(leader, group, position, marks)
-        if state == "dead" or (state is None and queue is not None and queue.is_parked(position)):
+        if state == "dead" or (state is None and queue is not None and queue.is_given_up(position)):
             name = letter_id(leader, group, leader.state.groups[group].since_ms, position)
             return GroupOutcome(group, "dead", letter_id=name.decode())
         if state is not None:
