@@ -389,6 +389,8 @@ class Model:
         return [outcome for outcome in own if _is_queued(outcome, reach)]
 
     def _withdraw(self, event, reach):
+        if event.withdrawn:
+            return
         outcomes = [group.outcomes[event] for group in self.groups.values()]
         for outcome in self._takers(event, reach):
             outcome.state = "withdrawn"

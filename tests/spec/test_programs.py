@@ -2,6 +2,7 @@
 
 import pytest
 
+from chronosdb.wire import partition_for
 from tests.spec.model import Settings
 from tests.spec.programs import Program, run
 
@@ -64,6 +65,17 @@ def test_a_replacement_finds_an_event_that_kafka_placed(via):
     placed = [publish(n + 1, via="kafka", id="a", at=1.5, partition=n) for n in range(3)]
     check(placed[0], publish(4, via=via, id="a", at=2.5, replace=True), partitions=3)
     check(placed[1], publish(4, via=via, id="a", at=2.5, replace=True), partitions=3)
+
+
+@pytest.mark.parametrize("via", CHANGES)
+def test_a_refused_replacement_leaves_the_event_that_kafka_placed(via):
+    home = partition_for(b"ann", b"a", 2)
+    check(
+        publish(1, "ann", "kafka", id="a", at=1.5, partition=1 - home),
+        publish(2, "bob", "kafka", id="a", at=1.5, partition=home),
+        publish(3, "ann", via, id="a", at=2.5, replace=True),
+        partitions=2,
+    )
 
 
 def test_an_erasure_reaches_more_failures_than_a_story_shows():

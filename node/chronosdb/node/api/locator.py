@@ -45,6 +45,8 @@ class _Found(NamedTuple):
     places: list[tuple[int, int]]
     #: The rows whose event has ended, and would make a publish of the row store nothing.
     ended: set[int]
+    #: The rows whose id is pending under another key.
+    taken: set[int]
     #: The partitions that did not answer.
     unknown: list[int]
 
@@ -97,9 +99,10 @@ class Locator:
             return {}
         batch, silent = effects.batch, set[str]()
         rows = [i for i, verb in enumerate(effects.verbs) if verb == Verb.REPLACE]
-        at_home = {i for i, _ in (await self._at_home(topic, batch, rows, silent)).places}
+        at_home = await self._at_home(topic, batch, rows, silent)
+        # A replacement that its home will refuse must not cancel anything.
+        missing = sorted(set(rows).difference(dict(at_home.places), at_home.taken))
         by_partition = defaultdict[int, list[int]](list)
-        missing = [i for i in rows if i not in at_home]
         for i, index in await self._elsewhere(topic, batch, missing, silent):
             by_partition[index].append(i)
         return {
@@ -150,7 +153,7 @@ class Locator:
     ) -> _Found:
         """Search some partitions. `silent` collects the nodes that failed, which are not asked again."""
         if not rows:
-            return _Found([], set(), [])
+            return _Found([], set(), set(), [])
         router, unknown = self._broker.router, set(partitions)
         by_leader: defaultdict[str, list[int]] = defaultdict(list)
         for index in sorted(unknown):
@@ -158,7 +161,7 @@ class Locator:
                 await self._broker.ensure_open(topic.name, index)
                 by_leader[router.leader(topic.name, index)].append(index)
         wanted = _bare(batch, rows).blob
-        found, ended = list[tuple[int, int]](), set[int]()
+        found, ended, taken = list[tuple[int, int]](), set[int](), set[int]()
 
         async def ask(node: str, led: list[int]) -> None:
             request = FindEvents(topic.name, topic.partitions, led, wanted, at_home)
@@ -172,6 +175,7 @@ class Locator:
             else:
                 found.extend((rows[row], index) for row, index in response.places)
                 ended.update(rows[row] for row in response.ended)
+                taken.update(rows[row] for row in response.taken)
                 unknown.difference_update(led)
 
         is_upgraded = self._metadata.view.feature_level >= FindEvents.level
@@ -179,7 +183,7 @@ class Locator:
             for node, led in by_leader.items():
                 if node not in silent and (is_upgraded or node == self._fanout.me):
                     nursery.start_soon(ask, node, led)
-        return _Found(sorted(found), ended, sorted(unknown))
+        return _Found(sorted(found), ended, taken, sorted(unknown))
 
     async def _serve(self, _peer: str, request: FindEvents) -> EventsFound:
         batch = EventBatch(request.batch)
@@ -187,7 +191,7 @@ class Locator:
         by_home: defaultdict[int, list[int]] = defaultdict(list)
         for i, message_id in enumerate(ids):
             by_home[partition_for(keys[i], message_id, request.partition_count)].append(i)
-        found = EventsFound([], [])
+        found = EventsFound([])
         for index in request.partitions:
             leader = self._broker.partition(request.topic, index, request.partition_count)
             state, own = leader.state, by_home[index]
@@ -205,6 +209,8 @@ class Locator:
                     is_repeat = state.dedup.is_reserved(at) or due_ms == batch.due[i]
                     if is_repeat and at not in state.timers.pending:
                         found.ended.append(i)
+                elif key and keys[i] and at in state.timers.pending:
+                    found.taken.append(i)
             await trio.lowlevel.checkpoint()
         return found
 

@@ -245,6 +245,8 @@ class EventsFound(Message, frozen=True, array_like=True, tag=239):
     places: list[tuple[Count, PartitionId]]
     #: The rows whose event has ended, and would make a publish of the row store nothing.
     ended: list[Count] = msgspec.field(default_factory=list)
+    #: The rows whose id is pending under another key, so that a replacement would be refused.
+    taken: list[Count] = msgspec.field(default_factory=list)
 
 
 class FindEvents(m.Call[EventsFound], frozen=True, array_like=True, tag=238):
