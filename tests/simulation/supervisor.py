@@ -219,6 +219,9 @@ class Supervisor:
                 or isinstance(error, LogCorrupt)
             ):
                 self._world.violation(f"{self.computer.name} died: {error!r} ({error.__cause__!r})")
+            elif self._world.bad_disk == self.computer.name:
+                # A bad sector stopped the node, which may have to fetch that log again.
+                self._world.copies = 1
 
     def _is_disk_full_exit(self, error: BaseException) -> bool:
         """Return whether a full disk justifies this exit.
