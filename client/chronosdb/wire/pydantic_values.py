@@ -2,15 +2,26 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import sys
-from functools import lru_cache
+from collections.abc import Callable
+from functools import lru_cache, partial
 from typing import Any
 
 
-def pydantic_adapter(kind: object) -> Any:
+def pydantic_adapter(kind: object, config: dict[str, Any] | None = None) -> Any:
     """Return a `TypeAdapter` for a type. The application must have imported pydantic 2."""
-    return sys.modules["pydantic"].TypeAdapter(kind)
+    return sys.modules["pydantic"].TypeAdapter(kind, config=config)
+
+
+cached_adapter: Any = lru_cache(maxsize=1024)(pydantic_adapter)
+
+
+def by_name(validate: Callable[..., Any]) -> Callable[[Any], Any]:
+    """Let a validator take a dataclass's fields by name, as `json=` writes them despite aliases."""
+    is_supported = "by_name" in inspect.signature(validate).parameters
+    return partial(validate, by_name=True) if is_supported else validate
 
 
 def is_pydantic_type(kind: object) -> bool:
@@ -27,11 +38,8 @@ def dump_pydantic(value: object) -> object:
     """
     if not is_pydantic_type(kind := type(value)):
         raise TypeError(f"Encoding objects of type {kind.__name__} is unsupported")
-    dump = _adapter(kind).dump_python
+    dump = cached_adapter(kind).dump_python
     return _checked(dump(value, mode="json", by_alias=True), dump(value, by_alias=True))
-
-
-_adapter: Any = lru_cache(maxsize=1024)(pydantic_adapter)
 
 
 def _checked(encoded: Any, original: Any) -> object:

@@ -83,7 +83,7 @@ class Unresolved:
 
 
 @pytest.mark.parametrize(
-    "kind", [Paid, Validated, Aliased, Plain, Defaulted, Tree, Keyed, dict[str, PositiveInt]]
+    "kind", [Paid, Validated, Aliased, Plain, Defaulted, Tree, Keyed, Mixed, dict[str, PositiveInt]]
 )
 @pytest.mark.parametrize("nested", [False, True])
 def test_constraints_are_enforced(kind, nested):
@@ -98,10 +98,9 @@ def test_a_struct_may_hold_a_model():
     assert decoder(Envelope, "x")(b'{"body": {"cents": 2}}') == Envelope(Paid(cents=2))
 
 
-@pytest.mark.parametrize(("kind", "reason"), [(Mixed, "mixes"), (Unresolved, "not fully defined")])
-def test_a_type_that_cannot_be_checked_is_refused(kind, reason):
-    with pytest.raises(TypeError, match=reason):
-        decoder(kind, "x")
+def test_a_type_that_cannot_be_resolved_is_refused():
+    with pytest.raises(TypeError, match="not fully defined"):
+        decoder(Unresolved, "x")
 
 
 def test_a_model_is_encoded_by_alias_with_sorted_sets():

@@ -1,118 +1,123 @@
-"""The decoding of a payload into the type of a handler's parameter.
+"""The decoding of a payload into the type of a handler's parameter: the inverse of `json=`.
 
-msgspec decodes a type unless pydantic has rules in it that msgspec would skip.
+`json=` encodes as msgspec does, except inside pydantic's models. msgspec therefore decodes a type,
+unless pydantic has rules in it that msgspec would skip. pydantic then decodes it, if it can do so
+without loss. Otherwise msgspec does, and pydantic's rules are applied to the result.
 """
 
 from __future__ import annotations
 
-import dataclasses
-import inspect
 import sys
+import warnings
 from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
-from types import UnionType
-from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+from typing import Any, TypeAlias
 
 import msgspec
-from typing_extensions import is_typeddict
 
-from chronosdb.wire.pydantic_values import is_pydantic_type, pydantic_adapter
+from chronosdb.client.worker.constraints import Constraints
+from chronosdb.client.worker.type_parts import has_own_config, is_model, needs_pydantic, parts_of
+from chronosdb.wire.pydantic_values import (
+    by_name,
+    cached_adapter,
+    is_pydantic_type,
+    pydantic_adapter,
+)
+
+Decode: TypeAlias = Callable[[bytes], object]
 
 
-def decoder(kind: Any, where: str) -> Callable[[bytes], object]:
+def decoder(kind: Any, where: str) -> Decode:
     """Return a function that decodes a payload, or raises ValueError or `msgspec.DecodeError`.
 
+    Warn of each rule of `kind` that the function cannot enforce.
+
     Raises:
-        TypeError: JSON cannot be decoded into `kind`, or not with all of its constraints.
+        TypeError: JSON cannot be decoded into `kind`.
     """
     if kind is bytes:
         return bytes
     if kind is str:
         return bytes.decode
     try:
-        parts = _parts(kind)
-        if hasattr(sys.modules.get("pydantic"), "TypeAdapter") and any(map(_needs_pydantic, parts)):
-            return _pydantic_decoder(kind, parts)
-        # A decoder accepts any class, and would then reject every event. A schema does not.
-        msgspec.json.schema(kind, schema_hook=_require_model)
-        return msgspec.json.Decoder(kind, dec_hook=_decode_model).decode
+        parts = parts_of(kind)
+        if hasattr(sys.modules.get("pydantic"), "TypeAdapter") and any(map(needs_pydantic, parts)):
+            return _mixed_decoder(kind, parts, where)
+        return _msgspec_decoder(kind)
     except (TypeError, NameError) as error:
         raise TypeError(f"cannot decode JSON for {where}: {error}") from None
 
 
-def _parts(kind: Any) -> list[Any]:
-    """List a type with the types, constraints and field defaults in it, except inside models."""
-    found, todo = {}, [kind]
-    while todo:
-        one = todo.pop()
-        if id(one) not in found:
-            found[id(one)] = one
-            todo += _children(one)
-    return list(found.values())
-
-
-def _children(kind: Any) -> list[Any]:
-    if (origin := get_origin(kind)) is not None:
-        return [] if origin is Literal else [origin, *get_args(kind)]
-    if not isinstance(kind, type):  # A NewType or a `type` statement has one of these.
-        return [getattr(kind, "__supertype__", None), getattr(kind, "__value__", None)]
-    children: list[Any] = []
-    if dataclasses.is_dataclass(kind):
-        children += [field.default for field in dataclasses.fields(kind)]
-    elif not (is_typeddict(kind) or issubclass(kind, tuple | msgspec.Struct)):
-        return children
-    with suppress(NameError):  # The decoder reports it, unless it can resolve the name.
-        children += get_type_hints(kind, include_extras=True).values()
-    return children
-
-
-def _needs_pydantic(part: Any) -> bool:
-    """Return whether msgspec would skip or refuse this part of a type. It can call a model."""
-    if get_origin(part) in {Union, UnionType}:
-        members = [one for one in get_args(part) if one is not type(None)]
-        return len(members) > 1 and any(map(_is_model, members))
-    if get_origin(part) is not None or _is_model(part):
-        return False
-    package = type(part).__module__.partition(".")[0]
-    return (
-        package in {"pydantic", "annotated_types"}
-        or is_pydantic_type(part)
-        or hasattr(part, "__pydantic_validator__")
-        or hasattr(part, "__pydantic_config__")
-    )
-
-
-def _pydantic_decoder(kind: Any, parts: list[Any]) -> Callable[[bytes], object]:
-    if any(isinstance(part, msgspec.Meta | type(msgspec.Struct)) for part in parts):
-        raise TypeError(
-            "the type mixes msgspec's Struct or Meta with pydantic's constraints, and neither"
-            " library checks the other's: use one of them, or put pydantic's part in a BaseModel"
-        )
+def _mixed_decoder(kind: Any, parts: list[Any], where: str) -> Decode:
+    has_bytes = any(part is bytes for part in parts)
+    is_msgspecs = any(isinstance(part, msgspec.Meta | type(msgspec.Struct)) for part in parts)
+    # A class with its own config, and `Base64Bytes`, ignore the setting that says how bytes are sent.
+    misreads_bytes = has_bytes and any(has_own_config(p) or hasattr(p, "encoder") for p in parts)
+    refusal: Exception | None = None
+    if not (is_msgspecs or misreads_bytes):
+        try:
+            return _pydantic_decoder(kind, has_bytes=has_bytes)
+        except TypeError as error:
+            refusal = error
     try:
-        adapter = pydantic_adapter(kind)
+        decode, constraints = _msgspec_decoder(kind), Constraints()
+        check = constraints.check_of(kind)
+    except (TypeError, NameError) as error:
+        if refusal is not None or is_msgspecs:
+            raise refusal or error from None
+        _warn(where, f"its bytes may arrive as the base64 text that json= makes of them ({error})")
+        return _pydantic_decoder(kind, has_bytes=False)
+    if constraints.unenforced:
+        _warn(where, f"this is not enforced: {', '.join(dict.fromkeys(constraints.unenforced))}")
+    return lambda payload: check(decode(payload))
+
+
+def _warn(where: str, problem: str) -> None:
+    message = f"pydantic cannot fully decode {where}, so {problem}; use a BaseModel for that part"
+    warnings.warn(message, UserWarning, stacklevel=7)  # The handler's decorator.
+
+
+def _pydantic_decoder(kind: Any, *, has_bytes: bool) -> Decode:
+    # Only a type that is no class can be given a config. The classes in it inherit that.
+    wrapped: Any = tuple[kind] if has_bytes else kind
+    try:
+        adapter = pydantic_adapter(wrapped, {"val_json_bytes": "base64"} if has_bytes else None)
         _ = adapter.validator.title  # Raises for an undefined name, which would fail every event.
     except sys.modules["pydantic"].PydanticUserError as error:
         raise TypeError(error.message) from None
-    validate: Callable[..., object] = adapter.validate_json
-    # `json=` writes the fields of a dataclass by name, also if they have an alias.
-    if "by_name" in inspect.signature(validate).parameters:
-        return partial(validate, by_name=True)
-    return validate
+    validate = by_name(adapter.validate_json)
+    return (lambda payload: validate(b"[%b]" % payload)[0]) if has_bytes else validate
 
 
-def _is_model(kind: object) -> bool:
-    return hasattr(kind, "model_validate_json")
+def _msgspec_decoder(kind: Any) -> Decode:
+    decode = msgspec.json.Decoder(kind, dec_hook=_decode_custom).decode
+    # A decoder accepts any class, and would then reject every event.
+    for cls in _custom_classes(msgspec.inspect.type_info(kind), set()):
+        if not (cls is object or is_model(cls) or is_pydantic_type(cls)):
+            raise TypeError(
+                f"{cls.__name__} is not a built-in type, dataclass, TypedDict, msgspec Struct"
+                " or pydantic model"
+            )
+    return decode
 
 
-def _require_model(kind: type) -> dict[str, Any]:
-    if kind is not object and not _is_model(kind):
-        raise TypeError(
-            f"{kind.__name__} is not a built-in type, dataclass, TypedDict, msgspec Struct"
-            " or pydantic model"
-        )
-    return {"type": "object"}
+def _custom_classes(info: object, seen: set[int]) -> list[type]:
+    """List the classes in a type's description that msgspec leaves to a hook."""
+    if isinstance(info, msgspec.inspect.CustomType):
+        return [info.cls]
+    if id(info) in seen:
+        return []
+    seen.add(id(info))
+    if isinstance(info, msgspec.inspect.Field):
+        return _custom_classes(info.type, seen)
+    members = msgspec.structs.astuple(info) if isinstance(info, msgspec.inspect.Type) else ()
+    flat = [one for some in members for one in (some if isinstance(some, tuple) else [some])]
+    return [cls for member in flat for cls in _custom_classes(member, seen)]
 
 
-def _decode_model(kind: Any, value: object) -> object:
-    return value if kind is object else kind.model_validate_json(msgspec.json.encode(value))
+def _decode_custom(kind: Any, value: object) -> object:
+    if kind is object:
+        return value
+    encoded = msgspec.json.encode(value)
+    if is_model(kind):
+        return kind.model_validate_json(encoded)
+    return cached_adapter(kind).validate_json(encoded)

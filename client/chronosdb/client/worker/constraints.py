@@ -1,0 +1,191 @@
+"""Enforces pydantic's constraints on a value that msgspec has decoded.
+
+This serves the types that pydantic cannot decode itself, such as a Struct with a `PositiveInt`.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+import warnings
+from collections.abc import Callable, Mapping
+from typing import Annotated, Any, TypeAlias, TypeVar, get_args, get_origin, get_type_hints
+
+import msgspec
+from typing_extensions import NotRequired, ReadOnly, Required, is_typeddict  # noqa: UP035
+
+from chronosdb.client.worker.type_parts import (
+    aliased,
+    has_fields,
+    has_own_config,
+    is_constraint,
+    is_model,
+    is_union,
+    needs_pydantic,
+    parts_of,
+)
+from chronosdb.wire.pydantic_values import by_name, pydantic_adapter
+
+#: Returns its argument, or what validators make of it. Raises ValueError.
+Check: TypeAlias = Callable[[Any], Any]
+
+
+class Constraints:
+    """Builds the check of one type. `unenforced` then names what it has to leave out."""
+
+    def __init__(self) -> None:
+        self.unenforced: list[str] = []
+        #: The fields' checks of each class, which is entered before they are built: it may recurse.
+        self._fields: dict[Any, dict[str, Check]] = {}
+
+    def check_of(self, kind: Any) -> Check:
+        """Return the check for values of `kind`."""
+        origin, args = get_origin(kind), get_args(kind)
+        if not any(map(needs_pydantic, parts_of(kind))) or is_model(kind):
+            return _unchanged
+        if origin is Annotated:
+            return self._annotated(args[0], args[1:])
+        if origin in {Required, NotRequired, ReadOnly} or (origin is None and aliased(kind)):
+            return self.check_of(args[0] if args else aliased(kind))
+        if is_union(kind):
+            return self._union(args)
+        if has_fields(origin or kind):
+            return self._record(kind)
+        return self._collection(origin, args) if args else _unchanged
+
+    def _annotated(self, kind: Any, notes: tuple[Any, ...]) -> Check:
+        inner = self.check_of(kind)
+        # msgspec has already decoded the base64 of a `Base64Bytes`.
+        rules = [
+            note
+            for note in notes
+            if is_constraint(note) and not (kind is bytes and hasattr(note, "encoder"))
+        ]
+        if any(getattr(note, "validation_alias", None) for note in rules):
+            self.unenforced.append("a field's alias")
+        if not rules:
+            return inner
+        # pydantic would convert the members of any other type again.
+        is_scalar = isinstance(kind, type) and not has_fields(kind)
+        annotated: Any = Annotated[(kind if is_scalar else Any, *rules)]
+        try:
+            with warnings.catch_warnings():  # pydantic would warn of the alias too.
+                warnings.simplefilter("ignore")
+                validate = pydantic_adapter(annotated).validate_python
+        except (TypeError, RuntimeError, sys.modules["pydantic"].PydanticUserError):
+            self.unenforced += map(repr, rules)
+            return inner
+        return lambda value: validate(inner(value))
+
+    def _union(self, members: tuple[Any, ...]) -> Check:
+        """Msgspec allows one member for each kind of JSON value, so a value's class selects it."""
+        checks = [(_class_of(member), self.check_of(member)) for member in members]
+
+        def check(value: Any) -> Any:
+            matches = (one for cls, one in checks if type(value) is cls)
+            related = (one for cls, one in checks if cls and isinstance(value, cls))
+            return (next(matches, None) or next(related, _unchanged))(value)
+
+        return check
+
+    def _collection(self, origin: Any, args: tuple[Any, ...]) -> Check:
+        checks = [self.check_of(one) for one in args if one is not ...]
+        if isinstance(origin, type) and issubclass(origin, Mapping):
+            key, item = checks
+            return lambda value: {key(k): _at(k, item, v) for k, v in value.items()}
+        if len(checks) == 1:
+            return lambda value: type(value)(_at(n, checks[0], v) for n, v in enumerate(value))
+        return lambda value: tuple(map(_at, range(len(checks)), checks, value))
+
+    def _record(self, kind: Any) -> Check:
+        cls = get_origin(kind) or kind
+        is_validated = hasattr(cls, "__pydantic_validator__")
+        if kind not in self._fields:
+            self._fields[kind] = {}
+            self._fields[kind].update(self._field_checks(kind, is_validated=is_validated))
+            if has_own_config(cls) and not is_validated:
+                self.unenforced.append(f"the pydantic config of {cls.__name__}")
+        fields = self._fields[kind]
+        validate = by_name(pydantic_adapter(kind).validate_python) if is_validated else None
+
+        def check(value: Any) -> Any:
+            if isinstance(value, dict):
+                return {
+                    name: _at(name, fields.get(name, _unchanged), v) for name, v in value.items()
+                }
+            checked = {name: _at(name, one, getattr(value, name)) for name, one in fields.items()}
+            if validate is not None:  # A field that the JSON lacks holds its `Field(...)`.
+                return validate({k: v for k, v in checked.items() if not is_constraint(v)})
+            if isinstance(value, tuple):
+                return cls(**checked)
+            assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else None
+            for name, new in checked.items():
+                (assign or object.__setattr__)(value, name, new)
+            return value
+
+        return check
+
+    def _field_checks(self, kind: Any, *, is_validated: bool) -> dict[str, Check]:
+        cls = get_origin(kind) or kind
+        hints = get_type_hints(cls, include_extras=True)
+        arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(kind), strict=False))
+        defaults: dict[str, Any] = dict.fromkeys(hints if is_typeddict(cls) else _field_names(cls))
+        if dataclasses.is_dataclass(cls):
+            defaults = {field.name: field.default for field in dataclasses.fields(cls)}
+        checks: dict[str, Callable[[Any], Any]] = {}
+        for name, default in defaults.items():
+            hint = _substituted(hints.get(name, Any), arguments)
+            if is_validated and not any(map(has_fields, parts_of(hint))):
+                checks[name] = _unchanged  # pydantic checks it with its class.
+            elif hasattr(default, "is_required") and not is_validated:
+                checks[name] = _with_default(default, self._annotated(hint, (default,)))
+            else:
+                checks[name] = self.check_of(hint)
+        return checks
+
+
+def _unchanged(value: Any) -> Any:
+    return value
+
+
+def _at(place: object, check: Check, value: Any) -> Any:
+    """Check a member of a larger value, and name it in the error."""
+    try:
+        return check(value)
+    except ValueError as error:
+        raise ValueError(f"{place}: {error}") from None
+
+
+def _with_default(field: Any, check: Check) -> Check:
+    """Handle a dataclass field whose default is pydantic's `Field(...)`, which msgspec copies."""
+
+    def checked(value: Any) -> Any:
+        if value is not field:
+            return check(value)
+        if field.is_required():
+            raise ValueError("the field is missing")
+        return field.get_default(call_default_factory=True)
+
+    return checked
+
+
+def _field_names(cls: Any) -> list[str]:
+    if hasattr(cls, "__attrs_attrs__"):
+        return [field.name for field in cls.__attrs_attrs__]
+    return list(getattr(cls, "__struct_fields__", ()) or getattr(cls, "_fields", ()))
+
+
+def _substituted(hint: Any, arguments: Mapping[Any, Any]) -> Any:
+    if isinstance(hint, TypeVar):
+        return arguments.get(hint, Any)
+    parameters = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+    return hint[tuple(arguments.get(one, Any) for one in parameters)] if parameters else hint
+
+
+def _class_of(kind: Any) -> type | None:
+    """Return the class of a type's values; None for a `Literal` and the like."""
+    origin = get_origin(kind)
+    if origin is Annotated or (origin is None and aliased(kind)):
+        return _class_of(get_args(kind)[0] if origin else aliased(kind))
+    cls = origin or kind
+    return dict if is_typeddict(cls) else cls if isinstance(cls, type) and cls is not Any else None

@@ -1,0 +1,85 @@
+"""Takes the type of a handler's parameter apart, to see which library knows each part."""
+
+from __future__ import annotations
+
+import dataclasses
+from contextlib import suppress
+from types import UnionType
+from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
+
+import msgspec
+from typing_extensions import is_typeddict
+
+from chronosdb.wire.pydantic_values import is_pydantic_type
+
+
+def parts_of(kind: Any) -> list[Any]:
+    """List a type with the types, constraints and field defaults in it, except inside models."""
+    found, todo = {}, [kind]
+    while todo:
+        one = todo.pop()
+        if id(one) not in found:
+            found[id(one)] = one
+            todo += _children(one)
+    return list(found.values())
+
+
+def _children(kind: Any) -> list[Any]:
+    if (origin := get_origin(kind)) is not None:
+        return [] if origin is Literal else [origin, *get_args(kind)]
+    if not isinstance(kind, type):
+        return [aliased(kind)]
+    children: list[Any] = []
+    if dataclasses.is_dataclass(kind):
+        children += [field.default for field in dataclasses.fields(kind)]
+    if has_fields(kind):
+        with suppress(NameError):  # The decoder reports it, unless it can resolve the name.
+            children += get_type_hints(kind, include_extras=True).values()
+    return children
+
+
+def aliased(kind: Any) -> Any:
+    """Return the type that a NewType or a `type` statement stands for, or else None."""
+    return getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None)
+
+
+def has_fields(kind: Any) -> bool:
+    """Tell whether `kind` is a dataclass, TypedDict, named tuple, Struct or attrs class."""
+    return isinstance(kind, type) and (
+        dataclasses.is_dataclass(kind)
+        or is_typeddict(kind)
+        or issubclass(kind, msgspec.Struct)
+        or hasattr(kind, "_fields")
+        or hasattr(kind, "__attrs_attrs__")
+    )
+
+
+def is_union(kind: Any) -> bool:
+    """Tell whether `kind` is a union, in either notation."""
+    return get_origin(kind) in {Union, UnionType}
+
+
+def is_model(kind: object) -> bool:
+    """Tell whether `kind` is a pydantic model, which encodes and checks all of its own fields."""
+    return hasattr(kind, "model_validate_json")
+
+
+def is_constraint(part: object) -> bool:
+    """Tell whether `part` is an annotation or a field default that only pydantic understands."""
+    return type(part).__module__.partition(".")[0] in {"pydantic", "annotated_types"}
+
+
+def has_own_config(part: object) -> bool:
+    """Tell whether a class that is no model has pydantic settings, which replace its parent's."""
+    has_config = hasattr(part, "__pydantic_validator__") or hasattr(part, "__pydantic_config__")
+    return has_config and not is_model(part)
+
+
+def needs_pydantic(part: Any) -> bool:
+    """Return whether msgspec would skip or refuse this part of a type. It can call a model."""
+    if is_union(part):
+        members = [one for one in get_args(part) if one is not type(None)]
+        return len(members) > 1 and any(map(is_model, members))
+    if get_origin(part) is not None or is_model(part):
+        return False
+    return is_constraint(part) or is_pydantic_type(part) or has_own_config(part)
