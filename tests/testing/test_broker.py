@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import datetime as dt
+import time
 from dataclasses import replace
 
 import pytest
 import trio
 
-from chronosdb.client import Client
+from chronosdb.client import Client, Worker
 from chronosdb.node.configuration.config import ConfigError
 from chronosdb.testing import START, Broker
 from chronosdb.wire import epoch_ms
@@ -184,3 +185,25 @@ def test_real_time_is_refused():
 
     with pytest.raises(RuntimeError, match=r"chronos_broker or autojump_clock"):
         trio.run(test)
+
+
+async def test_advance_returns_with_the_acks_committed(chronos_broker):
+    async with chronos_broker.connect() as db:
+        await db.create_topic("t")
+        await db.publish("t", b"", after=10)
+        worker = Worker()
+
+        @worker.handler("t", group="g")
+        async def handle(_text: str) -> None:
+            pass
+
+        async with worker.running(db):
+            await chronos_broker.advance(seconds=10)
+            assert (await db.group("t", "g")).lag == 0
+
+
+async def test_time_passes_at_its_real_speed_while_a_thread_works(chronos_broker):
+    async with chronos_broker.connect():
+        before_ms, before_s = chronos_broker.now_ms, time.monotonic()
+        await trio.to_thread.run_sync(time.sleep, 0.2)
+        assert chronos_broker.now_ms - before_ms <= (time.monotonic() - before_s) * 1000 + 1

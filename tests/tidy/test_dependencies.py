@@ -54,6 +54,7 @@ MODULES = {
     "plyvel-ci": "plyvel",
     "plyvel-next": "plyvel_next",
     "prometheus-client": "prometheus_client",
+    "time-machine": "time_machine",
     "typing-extensions": "typing_extensions",
 }
 

@@ -25,6 +25,9 @@ SEAMS = {
     "node/chronosdb/node/runtime/threads.py": "the node's threads",
     "node/chronosdb/node/runtime/loop_reads.py": "which thread may abandon its reads",
     "node/chronosdb/node/runtime/watched_views.py": "the lock of an abandoned read",
+    "node/chronosdb/testing/local_node.py": "the thread and the clock of a node in a test",
+    "node/chronosdb/testing/loopback.py": "the sockets of that node",
+    "node/chronosdb/testing/thread_pacing.py": "recognizes a test's threads",
     "node/chronosdb/testing/random_source.py": "seeded randomness for tests",
     "wal/chronosdb/wal/os_disk.py": "the disk",
 }

@@ -1,6 +1,7 @@
 """The real broker inside a test, in virtual time: a year of waiting costs milliseconds.
 
-Start at `Broker`, or take the pytest fixture `chronos_broker`; docs/testing.md has examples.
+`LocalNode`, the pytest fixture `chronos_node`, serves any client. `Broker`, the fixture
+`chronos_broker`, runs trio tests wholly in virtual time. docs/testing.md has examples.
 """
 
 from __future__ import annotations
@@ -10,14 +11,15 @@ from typing import TYPE_CHECKING
 if TYPE_CHECKING:
     from chronosdb.testing.broker import START, Broker
     from chronosdb.testing.deliveries import Delivered
+    from chronosdb.testing.local_node import LocalNode
 
-__all__ = ["START", "Broker", "Delivered"]
+__all__ = ["START", "Broker", "Delivered", "LocalNode"]
 
 
 def __getattr__(name: str) -> object:
     # Import lazily: pytest loads this package's plugin even in runs that need no broker.
     if name in __all__:
-        from chronosdb.testing import broker  # noqa: PLC0415
+        from chronosdb.testing import broker, local_node  # noqa: PLC0415
 
-        return getattr(broker, name)
+        return getattr(local_node if name == "LocalNode" else broker, name)
     raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

@@ -18,10 +18,10 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
 from chronosdb.client import Client, Seams, connect
-from chronosdb.testing.clock import LeapingClock, WallClock
+from chronosdb.testing.clock import LeapingClock, WallClock, span_ms, time_ahead
 from chronosdb.testing.deliveries import Delivered, DeliveryRecorder
-from chronosdb.testing.handler_threads import HandlerThreads
 from chronosdb.testing.machine import Machine
+from chronosdb.testing.thread_pacing import ThreadPacing
 from chronosdb.wire import epoch_ms
 from chronosdb.wire.event import Duration, Time
 
@@ -32,8 +32,6 @@ START: Final = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 _IDLE_TIMEOUT_MS: Final = 9_000
 #: Such a jump pauses at these times before its end, so that clients can reconnect.
 _STOPS_BEFORE_MS: Final = (1_000, 900, 500)
-
-_MILLISECOND: Final = dt.timedelta(milliseconds=1)
 
 
 @final
@@ -64,8 +62,10 @@ class Broker:
 
     async def __aenter__(self) -> Self:
         self._trio_clock = _mock_clock()
-        self._threads = HandlerThreads(self._trio_clock)
         self._nursery = await self._stack.enter_async_context(trio.open_nursery())
+        self._threads = ThreadPacing(self._trio_clock, self._nursery)
+        trio.lowlevel.add_instrument(self._threads)
+        self._stack.callback(trio.lowlevel.remove_instrument, self._threads)
         self._machine = Machine(
             self._nursery,
             self._settings,
@@ -138,13 +138,10 @@ class Broker:
         ms: float = 0,
     ) -> None:
         """Advance virtual time by a duration, firing each event on time. See `advance_to`."""
-        span = dt.timedelta(
-            days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=ms
-        )
-        await self.advance_to(self.now_ms + span // _MILLISECOND)
+        await self.advance_to(self.now_ms + span_ms(days, hours, minutes, seconds, ms))
 
     async def advance_to(self, when: Time) -> None:
-        """Advance virtual time to `when`, and return once all tasks are blocked.
+        """Advance virtual time to `when`, and return once all tasks are blocked and acks committed.
 
         Time stops at each of the node's deadlines. Your own sleeping tasks wake at the next such
         stop or at `when`. To wake them exactly on time, use `trio.sleep` instead.
@@ -153,16 +150,12 @@ class Broker:
             ValueError: `when` is in the past.
             TypeError: `when` is a naive datetime.
         """
-        when_ms = epoch_ms(when, "when")
-        if when_ms < self.now_ms:
-            raise ValueError(
-                f"{when} is {self.now_ms - when_ms} ms in the past, and time only goes forward;"
-                " use step_clock() to set the wall clock back"
-            )
+        when_ms = time_ahead(when, self.now_ms, "; use step_clock() to set the wall clock back")
         await wait_all_tasks_blocked()
         while (next_ms := self._next_stop_ms()) is not None and next_ms < when_ms:
             await self._leap_to(next_ms)
         await self._leap_to(when_ms)
+        await self._machine.settle()
 
     def step_clock(self, seconds: float) -> None:
         """Step the wall clock forward, or back if negative, as an operator or NTP would.

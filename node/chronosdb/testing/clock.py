@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import datetime as dt
+from collections.abc import Callable
 from typing import final
 
 import trio
@@ -9,6 +11,8 @@ from typing_extensions import override
 
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.wire import epoch_ms
+from chronosdb.wire.event import Time
 
 
 @final
@@ -36,10 +40,11 @@ class LeapingClock(Clock):
     After changing the time, call `wake` so that waiting tasks notice.
     """
 
-    def __init__(self, wall_ns: WallClock) -> None:
+    def __init__(self, wall_ns: Callable[[], int]) -> None:
         super().__init__(wall_ns)
         #: Invariant: holds the deadline of every task that waits for a wall-clock time.
         self._until_ms: dict[Signal, int] = {}
+        self._chores: set[Signal] = set()
 
     @override
     async def wait(self, signal: Signal, until_ms: int | None) -> None:
@@ -52,6 +57,11 @@ class LeapingClock(Clock):
         finally:
             del self._until_ms[signal]
 
+    @override
+    async def wait_for_chore(self, signal: Signal, interval_ms: int) -> None:
+        self._chores.add(signal)
+        await super().wait_for_chore(signal, interval_ms)
+
     async def watch(self) -> None:
         """Disable the real clock's polling for time jumps, by sleeping forever.
 
@@ -59,12 +69,32 @@ class LeapingClock(Clock):
         """
         await trio.sleep_forever()
 
-    def next_ms(self) -> int | None:
-        """Return the earliest future time that a task is waiting for, in epoch ms, if any."""
+    def next_ms(self, *, chores: bool = True) -> int | None:
+        """Return the earliest future time that a task is waiting for, in epoch ms, if any.
+
+        If `chores` is false, periodic work such as retention does not count.
+        """
         now_ms = self.now_ms()
-        return min((ms for ms in self._until_ms.values() if ms > now_ms), default=None)
+        waits = (ms for one, ms in self._until_ms.items() if chores or one not in self._chores)
+        return min((ms for ms in waits if ms > now_ms), default=None)
 
     def wake(self) -> None:
         """Wake all waiting tasks so that they reread the clock."""
         for signal in tuple(self._until_ms):
             signal.set()
+
+
+def span_ms(days: float, hours: float, minutes: float, seconds: float, ms: float) -> int:
+    """Return a duration in whole milliseconds."""
+    span = dt.timedelta(days=days, hours=hours, minutes=minutes, seconds=seconds, milliseconds=ms)
+    return span // dt.timedelta(milliseconds=1)
+
+
+def time_ahead(when: Time, now_ms: int, advice: str = "") -> int:
+    """Return `when` in epoch ms. Raise ValueError if it is before `now_ms`."""
+    when_ms = epoch_ms(when, "when")
+    if when_ms < now_ms:
+        raise ValueError(
+            f"{when} is {now_ms - when_ms} ms in the past, and time only goes forward{advice}"
+        )
+    return when_ms

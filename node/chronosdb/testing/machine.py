@@ -12,9 +12,11 @@ from contextlib import nullcontext
 from typing import Any, Final, final
 
 import trio
+from trio.testing import wait_all_tasks_blocked
 
-from chronosdb.node.app.node import Node
+from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config
+from chronosdb.node.partition.partition import Partition
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.testing.clock import WallClock
@@ -60,6 +62,7 @@ class _Process:
         self.settled = trio.Event()
         self.ended = trio.Event()
         self.errors: list[Exception] = []
+        self.http_address: str | None = None
 
     async def run(self) -> None:
         try:
@@ -72,8 +75,9 @@ class _Process:
             self.settled.set()
             self.ended.set()
 
-    def started(self, _value: object = None) -> None:
+    def started(self, value: StartedNode | None = None) -> None:
         """Signal that the node is serving. Implements trio's TaskStatus."""
+        self.http_address = None if value is None else value.http
         self.settled.set()
 
 
@@ -137,8 +141,8 @@ class Machine:
         """Start the node without waiting, as cluster nodes may need each other to start."""
         assert self._process is None, "the node is running"
         # No scrub unless a test asks for it: skipping a year would scrub the logs 365 times.
-        settings: dict[str, Any] = {"scrub_rate_bytes": 0, **self.settings}
-        config = Config(data_dir=DATA_DIR, http=None, **settings)
+        settings: dict[str, Any] = {"scrub_rate_bytes": 0, "http": None, **self.settings}
+        config = Config(data_dir=DATA_DIR, **settings)
         self._process = _Process(Node(config, self.environment()))
         self._nursery.start_soon(self._process.run)
 
@@ -155,6 +159,23 @@ class Machine:
     def node(self) -> Node | None:
         """The node started on this machine, even if it has failed; None if there is none."""
         return None if self._process is None else self._process.node
+
+    @property
+    def http_address(self) -> str | None:
+        """The bound address of the node's HTTP port, if the settings ask for one."""
+        return None if self._process is None else self._process.http_address
+
+    def partitions(self) -> list[Partition]:
+        """Return the partitions that the node leads."""
+        mode = self.node.mode if self.node is not None and self.serves else None
+        return [] if mode is None else mode.partition_manager.open_partitions()
+
+    async def settle(self) -> None:
+        """Wait until all tasks are blocked, with the acks that nobody awaits committed."""
+        await wait_all_tasks_blocked()
+        for partition in self.partitions():
+            partition.committer.hurry()
+        await wait_all_tasks_blocked()
 
     @property
     def serves(self) -> bool:

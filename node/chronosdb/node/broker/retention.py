@@ -48,7 +48,7 @@ class Retention:
                         with trio.move_on_after(_PASS_WAIT_S):
                             await ended.wait()
                 wait_ms = min(map(self._wait_ms, trimmers), default=_INTERVAL_MAX_MS)
-                await self._env.clock.wait(self._wake, self._env.clock.now_ms() + wait_ms)
+                await self._env.clock.wait_for_chore(self._wake, wait_ms)
 
     def wake(self) -> None:
         """Trigger a retention check now, because a partition's limits may have changed."""

@@ -97,6 +97,10 @@ class Clock:
             del self._waiting[signal]
             self._alarmed.pop(signal, None)
 
+    async def wait_for_chore(self, signal: Signal, interval_ms: int) -> None:
+        """Wait like `wait` between the rounds of periodic work, whose exact times do not matter."""
+        await self.wait(signal, self.now_ms() + interval_ms)
+
     async def watch(self) -> None:
         """Poll the wall clock until cancelled, and wake the tasks whose deadline is near.
 
