@@ -41,7 +41,7 @@ async def main(address: str, count: int = 20) -> None:
     captured: asyncio.Queue[str] = asyncio.Queue()
     async with connect(address) as db:
         await db.create_topic(TOPIC, partitions=2, max_attempts=2, backoff_ms=50)
-        async with db.publisher(TOPIC) as publisher:  # Batches single events.
+        async with db.publisher(TOPIC, strict=True) as publisher:  # Batches single events.
             for n in range(count):
                 await publisher.send(b"9.90 EUR", message_id=f"order-{n}", after=0.2 + n / 100)
         async with db.consume(TOPIC, group="bank", mode="shared") as events:

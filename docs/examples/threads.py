@@ -29,7 +29,7 @@ def plan(address: str) -> None:
     """Schedule the calls. The publisher batches them, and raises if any of them fails."""
     with sync.connect(address) as db:
         db.create_topic(TOPIC, partitions=4)
-        with db.publisher(TOPIC) as publisher:
+        with db.publisher(TOPIC, strict=True) as publisher:
             for n in range(COUNT):
                 meta = {"url": f"https://customer-{n % 5}.example/paid"}
                 publisher.send(json={"invoice": n}, meta=meta, after=n / 100)

@@ -333,7 +333,7 @@ async def test_a_kept_handle_counts_if_another_is_gone() -> None:
 
 
 @both_backends
-async def test_discarding_unread_failures_after_the_block_warns_once() -> None:
+async def test_discarding_unread_failures_after_the_block_warns_once(caplog) -> None:
     async with anyio.create_task_group() as tasks:
         buffered = publisher(Broker(), tasks)
         handles = [await buffered.send(b"", message_id=name) for name in ("bad1", "bad2")]
@@ -342,3 +342,24 @@ async def test_discarding_unread_failures_after_the_block_warns_once() -> None:
     with pytest.warns(RuntimeWarning, match="2 of the buffered events") as caught:
         handles.clear()
     assert len(caught) == 1
+    assert caplog.records[-1].levelname == "ERROR"
+
+
+@both_backends
+async def test_a_strict_block_raises_although_the_handles_are_kept():
+    async with node_and_client() as (node, db):
+        node.script(m.Publish, fails_with(Conflict("taken")))
+        handles = []
+        with pytest.raises(Conflict, match="1 of the buffered events"):
+            async with db.publisher("orders", strict=True) as buffered:
+                handles.append(await buffered.send(b""))
+
+
+@both_backends
+async def test_closing_the_client_raises_the_failures_that_nobody_read():
+    async with node_and_client() as (node, _):
+        node.script(m.Publish, fails_with(Conflict("taken")))
+        handles = []
+        with pytest.raises(Conflict, match="strict=True"):
+            async with client_of(node) as own, own.publisher("orders") as buffered:
+                handles.append(await buffered.send(b""))

@@ -5,11 +5,12 @@ from __future__ import annotations
 import asyncio
 import datetime as dt
 import sys
+from contextlib import suppress
 from typing import assert_type
 from uuid import uuid4
 from zoneinfo import ZoneInfo
 
-from chronosdb.client import Event, GroupMove, connect, sync
+from chronosdb.client import Event, GroupMove, InvalidArgument, connect, sync
 
 MINUTE = dt.timedelta(minutes=1)
 BERLIN = ZoneInfo("Europe/Berlin")
@@ -26,6 +27,11 @@ async def publish(address: str) -> None:
         await db.publish_many("typed", [event])
         again = await db.publish("typed", "é", key="ü".encode(), message_id=str(ORDER), at=LATER_MS)
         assert again.duplicate
+        assert again.state != "pendng"  # type: ignore[comparison-overlap]
+        with suppress(InvalidArgument):
+            await db.publish("typed", b"", acks="al")  # type: ignore[arg-type]
+        with suppress(InvalidArgument):
+            await db.create_group("typed", "g", mode="sharde")  # type: ignore[arg-type]
         await db.publish("typed", json={"order": ORDER}, key=ORDER, after=10 * MINUTE)
         soon = [e.json() async for e in db.pending("typed", start="now", end=LATER, key=ORDER)]
         assert soon == [{"order": str(ORDER)}]
@@ -37,6 +43,7 @@ def consume(address: str) -> None:
     with sync.connect(address, timeout="1m") as db:
         assert db.reschedule("typed", ORDER, after="1h30m", key="ü").outcome == "rescheduled"
         assert db.cancel("typed", ORDER).outcome == "cancelled"
+        assert db.cancel("typed", ORDER).outcome != "canceled"  # type: ignore[comparison-overlap]
         failing = uuid4()
         with db.publisher("typed", linger=dt.timedelta(milliseconds=1)) as publisher:
             publisher.send(json=[1], message_id=failing, expires_after=MINUTE).result()

@@ -11,6 +11,7 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
+from unittest import mock
 
 import pytest
 import trio
@@ -322,5 +323,32 @@ async def test_a_lazy_client_connects_on_entry_or_first_use(start_node: StartNod
                 with pytest.raises(ConnectionLost):
                     use()
         absent.close()
+
+    await in_thread(start_node, work)
+
+
+async def test_patching_a_public_method_of_the_class_intercepts_it(start_node):
+    def work(db, _address):
+        for name in (name for name in vars(SyncClient) if not name.startswith("_")):
+            assert inspect.getattr_static(db, name) is vars(SyncClient)[name]
+        with mock.patch.object(SyncClient, "publish") as publish:
+            db.publish("t", b"", message_id="a")
+        assert (publish.call_count, db.get("t", "a")) == (1, None)
+
+    await in_thread(start_node, work)
+
+
+@pytest.mark.parametrize(("kind", "raised"), [(ValueError, ValueError), (SystemExit, Conflict)])
+async def test_unread_failures_at_close_replace_only_an_exit(start_node, kind, raised):
+    def job(address):
+        with connect(address) as own:
+            with own.publisher("t") as publisher:
+                handles = [publisher.send(b"other", message_id="taken")]
+            raise kind(len(handles))
+
+    def work(db, address):
+        db.publish("t", b"", message_id="taken")
+        with pytest.raises(raised, match="1 of the buffered events"):
+            job(address)
 
     await in_thread(start_node, work)

@@ -51,6 +51,7 @@ from chronosdb.client.pending import PendingFilter, cancel_where, count_pending,
 from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination, FirstAttempt
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.columns import check_events
+from chronosdb.client.publishing.failures import LeftFailures
 from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
@@ -72,6 +73,7 @@ from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_d
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
+from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, Mode
 from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.event import (
     Data,
@@ -121,6 +123,7 @@ class Client:
         self._batcher = AutoBatcher(cluster, tasks, self._ids)
         self._shared = SharedFrames()
         self._isolation = IsolationLock()
+        self._left_failures = LeftFailures()
         #: The buffers of the open subscriptions. `chronosdb.testing` waits for their renewals.
         self._inboxes: list[Inbox] = []
         self._subscriptions = count(1)
@@ -141,7 +144,7 @@ class Client:
         *,
         replication: int | None = None,
         min_insync: int | None = None,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
         retention: Duration | None = None,
         **settings: int | str,
     ) -> TopicInfo:
@@ -175,7 +178,7 @@ class Client:
         self,
         name: str,
         *,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
         retention: Duration | None = None,
         reset: Iterable[str] = (),
         **settings: int | str,
@@ -226,7 +229,7 @@ class Client:
         after: Duration | None = None,
         expires_at: Time | None = None,
         expires_after: Duration | None = None,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
         replace: bool = False,
         idempotency_key: str | None = None,
     ) -> PublishResult:
@@ -310,7 +313,7 @@ class Client:
         topic: str,
         events: Iterable[Event],
         *,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
         replace: bool = False,
         idempotency_key: str | None = None,
     ) -> list[PublishResult]:
@@ -365,15 +368,14 @@ class Client:
         linger: Duration = 0.005,
         max_batch: int = 1000,
         max_buffered: int = 10_000,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
+        strict: bool = False,
     ) -> AsyncIterator[BufferedPublisher]:
         """Open a `BufferedPublisher`, which batches events that are sent one at a time.
 
         Leaving the `async with` block waits for all results. A rejected event does not affect the
-        others. Its error is raised by its `Sent` handle, or else by `flush`. Leaving the block
-        raises it only if a failed handle was discarded, so kept ones can be read afterwards. If the
-        block itself raises, its exception gets the error as a note. Only cancellation leaves
-        without waiting.
+        others. Its error is raised by its `Sent` handle, or else by `flush`. If the block itself
+        raises, its exception gets the error as a note. Only cancellation leaves without waiting.
 
         Args:
             topic: The topic to publish to.
@@ -381,6 +383,9 @@ class Client:
             max_batch: The maximum number of events per batch.
             max_buffered: The number of unconfirmed events at which `send` waits.
             acks: The acknowledgement level; see `publish`.
+            strict: Raise at the end of the block for any failure that was not raised within it.
+                Otherwise, handles that you keep can be read after the block, and closing the
+                client raises if you read none of the failed ones.
 
         Raises:
             InvalidArgument: an argument is invalid.
@@ -408,7 +413,10 @@ class Client:
                 error.add_note(failure.message)
             raise
         else:
-            await publisher.finish()
+            if strict:
+                await publisher.flush()
+            else:
+                self._left_failures.add(await publisher.finish())
         finally:
             publisher.close()
 
@@ -713,7 +721,7 @@ class Client:
         *,
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
-        mode: str = "ordered",
+        mode: Mode = "ordered",
         start: Time = "earliest",
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,
@@ -839,7 +847,7 @@ class Client:
         return reply.group
 
     async def create_group(
-        self, topic: str, group: str, *, mode: str | None = None, start: Time = "earliest"
+        self, topic: str, group: str, *, mode: GroupMode | None = None, start: Time = "earliest"
     ) -> GroupControls:
         """Create a group before its consumers start, so that retention keeps its events.
 
@@ -853,7 +861,12 @@ class Client:
         return await self._create_group(topic, group, mode, start, None)
 
     async def _create_group(
-        self, topic: str, group: str, mode: str | None, start: Time, handler_rate: float | None
+        self,
+        topic: str,
+        group: str,
+        mode: GroupMode | None,
+        start: Time,
+        handler_rate: float | None,
     ) -> GroupControls:
         check_name("topic", topic)
         check_name("group", group)
@@ -913,7 +926,7 @@ class Client:
         return (await self._cluster.call(request)).controls
 
     async def group_events(
-        self, topic: str, group: str, *, state: str | None = None
+        self, topic: str, group: str, *, state: ActiveState | None = None
     ) -> AsyncIterator[GroupEvent]:
         """Iterate over the events that a group is "running" or "retrying"; by default, both.
 

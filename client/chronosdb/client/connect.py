@@ -63,6 +63,7 @@ async def connect(
         AuthError: the node rejected the token.
         ProtocolError: the server is not a compatible ChronosDB node.
         Timeout: no connection was established within `timeout`.
+        ChronosError: at the end of the block, if buffered events failed and nothing noticed.
     """
     seams = seams or Seams()
     retry = Retry(check_timeout(timeout), Backoff(), seams.unit)
@@ -84,10 +85,12 @@ async def connect(
     async with background_tasks() as tasks:
         nodes = ConnectionPool(dialer, retry, connection, tasks)
         tasks.start_soon(nodes.run)
+        client = Client(Cluster(nodes, retry, tasks), tasks, seams)
         try:
-            yield Client(Cluster(nodes, retry, tasks), tasks, seams)
+            yield client
         finally:
             await nodes.close()
+    client._left_failures.check()  # noqa: SLF001 - not public
 
 
 async def _first_connection(dialer: Dialer, retry: Retry) -> Connection:

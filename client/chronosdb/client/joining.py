@@ -10,6 +10,7 @@ from typing import Any, Final
 
 from chronosdb.client.client import Client
 from chronosdb.client.consuming.subscription import Subscription
+from chronosdb.wire.choices import Mode
 from chronosdb.wire.errors import Conflict
 
 log: Final = logging.getLogger(__name__)
@@ -17,7 +18,7 @@ log: Final = logging.getLogger(__name__)
 
 @asynccontextmanager
 async def join_group(
-    db: Client, topic: str, group: str, mode: str | None, *, if_new: str, **options: Any
+    db: Client, topic: str, group: str, mode: Mode | None, *, if_new: Mode, **options: Any
 ) -> AsyncIterator[Subscription]:
     """Consume as `Client.consume` does. Without `mode`, a new group gets the mode `if_new`."""
     consume = partial(db.consume, topic, group=group, **options)

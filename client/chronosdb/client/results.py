@@ -11,6 +11,7 @@ from chronosdb.client.meta import decode_meta
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.checked_column import checked_column
+from chronosdb.wire.choices import EventState
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.json_payload import decode_json
 from chronosdb.wire.text import text_id
@@ -28,7 +29,7 @@ class PublishResult(msgspec.Struct, frozen=True, eq=False, gc=False):
     offset: int
     duplicate: bool
     #: For a duplicate, the state of the original: "pending", "fired" or "cancelled".
-    state: str | None = None
+    state: EventState | None = None
 
     def __eq__(self, other: object) -> bool:
         """Compare all fields but `state`, which changes over time."""
@@ -54,7 +55,7 @@ class EraseResult(msgspec.Struct, frozen=True):
 class StoredEvent:
     """A stored event. `state` is "pending", "fired" or "cancelled"."""
 
-    state: str
+    state: EventState
     message_id: str
     payload: bytes
     #: Malformed headers appear as raw bytes under "undecodable".
@@ -102,7 +103,7 @@ class GroupEvent:
 
 
 def page_events(
-    state: str, partition: int, page: m.PendingPage | m.GroupEventsPage
+    state: EventState, partition: int, page: m.PendingPage | m.GroupEventsPage
 ) -> list[StoredEvent]:
     """Decode the events of a listing's page. Raises ProtocolError if it is malformed."""
     if not page.batch:
@@ -133,6 +134,7 @@ def stored_event(partition: int, reply: m.GetReply) -> StoredEvent:
     Raises:
         ProtocolError: the reply does not hold one whole event.
     """
+    assert reply.state
     batch = EventBatch(reply.batch)
     return StoredEvent(
         state=reply.state,

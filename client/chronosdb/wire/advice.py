@@ -17,6 +17,11 @@ REMEDIES: Final[dict[str, dict[Interface, str]]] = {
         "http": "create it first with PUT /api/v1/topics/{topic}",
         "kafka": "create it first",
     },
+    "change its settings with update_topic": {
+        "shell": 'change its settings with "chronos topic update"',
+        "http": "change its settings with PATCH /api/v1/topics/{topic}",
+        "kafka": "change its settings with AlterConfigs",
+    },
     ", or publish with replace=True (--replace) to replace the event": {
         "shell": ", or publish with --replace to replace the event",
         "http": ", or publish with ?replace=true to replace the event",

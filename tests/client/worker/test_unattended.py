@@ -38,6 +38,24 @@ async def test_a_hung_thread_is_replaced_and_the_log_shows_where(db, unblock, ca
     assert await outcome(db) == (0, ["TimeoutError: the handler exceeded its timeout of 0.2 s"])
 
 
+async def test_strict_concurrency_waits_for_a_call_that_timed_out(db, unblock) -> None:
+    calls = []
+
+    def handle(text: str) -> None:
+        calls.append(text)
+        if text == "hang":
+            unblock.wait(30)
+
+    await db.publish_many("t", [Event(payload=b"hang"), Event(payload=b"next")])
+    async with worker_of(handle, timeout=0.2, strict_concurrency=True).running(db):
+        await trio.sleep(5)
+        assert calls == ["hang"]
+        unblock.set()
+        with trio.fail_after(3600):
+            while "next" not in calls:  # noqa: ASYNC110 - the thread returns in real time
+                await trio.sleep(0.01)
+
+
 async def test_a_worker_stops_past_its_limit_of_lost_threads(db, unblock) -> None:
     await db.publish_many("t", [Event(payload=b"")] * 9)
     worker = worker_of(lambda: unblock.wait(30), timeout=0.05, max_lost_threads=2)

@@ -25,6 +25,7 @@ from chronosdb.client.cli.values import (
     parsed_by,
 )
 from chronosdb.client.joining import join_group
+from chronosdb.wire.choices import Mode
 from chronosdb.wire.limits import MAX_CREDITS
 
 _CREDITS: Final = 256
@@ -77,7 +78,7 @@ def consume(
     count: int | None,
     follow: bool,
     idle_s: float | None,
-    mode: str | None,
+    mode: Mode | None,
     start: Start,
     ack: bool,
 ) -> None:

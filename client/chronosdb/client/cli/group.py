@@ -23,6 +23,7 @@ from chronosdb.client.cli.values import (
     parsed_by,
     struct_json,
 )
+from chronosdb.wire.choices import Mode
 
 
 @click.group(cls=Group)
@@ -49,7 +50,7 @@ def group() -> None:
 )
 @tz_option
 @pass_app
-def create(app: App, topic: str, name: str, mode: str | None, start: str | int) -> None:
+def create(app: App, topic: str, name: str, mode: Mode | None, start: str | int) -> None:
     """Create a group before its consumers start, so that retention keeps its events.
 
     This also succeeds if the group already exists with the same mode.

@@ -10,6 +10,7 @@ from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.get import event_as_json
 from chronosdb.client.cli.outcomes import outcome_as_json, summary
 from chronosdb.client.cli.output import counted
+from chronosdb.wire.choices import ActiveState
 
 
 @click.command(cls=Command)
@@ -18,7 +19,7 @@ from chronosdb.client.cli.output import counted
 @click.option("--state", type=click.Choice(["running", "retrying"]), help="List only these events.")
 @click.option("--limit", type=click.IntRange(min=1), help="List at most this many events.")
 @pass_app
-def events(app: App, topic: str, name: str, state: str | None, limit: int | None) -> None:
+def events(app: App, topic: str, name: str, state: ActiveState | None, limit: int | None) -> None:
     """List the events that a group is running or will retry."""
 
     async def show(db: Client) -> int:

@@ -15,7 +15,7 @@ def outcome_as_json(outcome: GroupOutcome) -> dict[str, Any]:
 
 def summary(outcome: GroupOutcome) -> str:
     """Describe an outcome in one line, without its failures."""
-    parts = [outcome.state]
+    parts: list[str] = [outcome.state]
     if outcome.attempt:
         parts.append(f"attempt {outcome.attempt}")
     if outcome.next_ts is not None:

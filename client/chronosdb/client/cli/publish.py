@@ -20,6 +20,7 @@ from chronosdb.client.cli.time_options import cli_due, cli_time, current_zone, t
 from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.wire.choices import AckLevel
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import format_time, is_now, parse_delay_ms
 
@@ -195,7 +196,7 @@ def publish(
     dialect: str | None,
     empty_due: str,
     import_id: str | None,
-    acks: str | None,
+    acks: AckLevel | None,
     replace: bool,
     **event_options: Any,
 ) -> None:
@@ -262,7 +263,7 @@ def _publish_one(
     message_id: str | None,
     key: str | None,
     meta: tuple[tuple[str, str], ...],
-    acks: str | None,
+    acks: AckLevel | None,
     replace: bool,
 ) -> None:
     if replace and message_id is None:

@@ -179,11 +179,12 @@ class BufferedPublisher:
         await self._drain()
         self._raise_failures()
 
-    async def finish(self) -> None:
-        """Flush at the end of the block, but leave failures to handles that are all still held."""
+    async def finish(self) -> UnseenFailures:
+        """Flush at the end of the block, but return the failures if all their handles are held."""
         await self._drain()
         if self._failures.has_discarded:
             self._raise_failures()
+        return self._failures
 
     async def _drain(self) -> None:
         for queue in self._queues.values():

@@ -14,6 +14,9 @@ from chronosdb.wire.errors import ChronosError
 
 #: The number of failures whose message ids are kept. Further ones are only counted.
 MAX_LISTED: Final = 100_000
+#: The number of finished publishers whose failures a client keeps.
+_MAX_LEFT: Final = 100
+_REMEDY: Final = "; read each handle, or use publisher(strict=True)"
 
 
 class UnseenFailures:
@@ -28,6 +31,7 @@ class UnseenFailures:
         self.has_discarded = False
         #: Whether no flush will raise the failures, and nothing has reported them yet.
         self._must_warn = False
+        self._was_checked = False
 
     def add(
         self, handle: object, message_id: str | None, error: ChronosError
@@ -42,15 +46,20 @@ class UnseenFailures:
             self._listed[self._added] = self._latest
         return partial(self._remove, self._added, weakref.finalize(handle, self._discard).detach)
 
+    @property
+    def are_ignored(self) -> bool:
+        """Whether there are failures, and the application has seen none of them."""
+        return 0 < self._count == self._added and not self._was_checked
+
     def close(self) -> None:
         """Warn from now on if a handle is discarded with an unseen error, because no flush follows."""
         self._must_warn = True
 
-    def check(self) -> None:
+    def check(self, remedy: str = "") -> None:
         """Raise a summary of the failures, if any, with the type of the first one."""
-        self._must_warn = False
+        self._must_warn, self._was_checked = False, True
         if self._count:
-            raise self._summary()
+            raise self._summary(remedy)
 
     def _remove(self, number: int, detach: Callable[[], object]) -> None:
         detach()
@@ -62,18 +71,38 @@ class UnseenFailures:
         self.has_discarded = True
         if self._must_warn:
             self._must_warn = False
-            message = f"{self._summary().message}; read each handle, or call flush() in the block"
+            message = self._summary(_REMEDY).message
+            log.error("%r", message)
             warnings.warn(message, RuntimeWarning, stacklevel=1)
 
-    def _summary(self) -> ChronosError:
+    def _summary(self, remedy: str) -> ChronosError:
         listed = list(self._listed.values())
         message_id, first = next(iter(listed), self._latest)
         error = to_error(to_failed(first))
         error.message = (
             f"publishing failed for {self._count:,} of the buffered events,"
-            f" including {message_id!r}: {first.message}"
+            f" including {message_id!r}: {first.message}{remedy}"
         )
         error.args = (error.message,)
         ids = [name for name, _ in listed]
         error.details = {**first.details, "failed": self._count, "message_ids": ids}
         return error
+
+
+class LeftFailures:
+    """The failures that a client's finished publishers have left to their handles."""
+
+    def __init__(self) -> None:
+        self._left: list[UnseenFailures] = []
+
+    def add(self, failures: UnseenFailures) -> None:
+        """Remember a publisher's failures until the application sees one of them."""
+        if failures.are_ignored:
+            self._left = [*(one for one in self._left[-_MAX_LEFT:] if one.are_ignored), failures]
+
+    def check(self) -> None:
+        """Raise the failures of the first publisher that the application has ignored, if any."""
+        left, self._left = self._left, []
+        for failures in left:
+            if failures.are_ignored:
+                failures.check(_REMEDY)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
-from functools import partial, wraps
+from functools import partial
 from typing import NamedTuple, Self
 
 from typing_extensions import override
@@ -34,6 +34,8 @@ from chronosdb.client.sync.tail import SyncTail
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.client.transaction import Transaction
+from chronosdb.wire.choices import AckLevel, Mode
+from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.messages import TopicInfo
@@ -190,7 +192,7 @@ class SyncClient(SyncWrapper[Client]):
     delete_topic = blocking(Client.delete_topic)
     topics = blocking(Client.topics)
     topic = blocking(Client.topic)
-    publish = blocking(Client.publish)
+    _publish_on_loop = blocking(Client.publish)
     publish_many = blocking(Client.publish_many)
     get = blocking(Client.get)
     story = blocking(Client.story)
@@ -213,20 +215,91 @@ class SyncClient(SyncWrapper[Client]):
     reset_group = blocking(Client.reset_group)
     delete_group = blocking(Client.delete_group)
 
+    def publish(
+        self,
+        topic: str,
+        payload: Data | None = None,
+        *,
+        json: object = NO_JSON,
+        message_id: MessageId | None = None,
+        key: Key | None = None,
+        meta: Meta | None = None,
+        at: Time | None = None,
+        after: Duration | None = None,
+        expires_at: Time | None = None,
+        expires_after: Duration | None = None,
+        acks: AckLevel | None = None,
+        replace: bool = False,
+        idempotency_key: str | None = None,
+    ) -> PublishResult:
+        """Publish an event, and wait until it is on disk; see `Client.publish`."""
+        if (direct := self._direct()) is None:
+            return self._publish_on_loop(
+                topic,
+                payload,
+                json=json,
+                message_id=message_id,
+                key=key,
+                meta=meta,
+                at=at,
+                after=after,
+                expires_at=expires_at,
+                expires_after=expires_after,
+                acks=acks,
+                replace=replace,
+                idempotency_key=idempotency_key,
+            )
+        client = self._wrapped
+        ids, seams = client._ids, client._seams  # noqa: SLF001 - not public
+        event = new_event(
+            payload_of(payload, json),
+            message_id=ids.take(1)[0] if message_id is None and not replace else message_id,
+            key=key,
+            meta=meta,
+            at=at,
+            after=after,
+            expires_at=expires_at,
+            expires_after=expires_after,
+            now_ms=seams.now_ms,
+        )
+        call_id = replace_call(replace, idempotency_key, ids)
+        if event.message_id is None:
+            return self._publish_on_loop(topic, b"", replace=True)  # It reports the mistake.
+        publish, level = direct.publish, check_acks(acks)
+        if not publish_hooks:
+            return publish(check_name("topic", topic), event, level, call_id)
+        with hooked(Publication(check_name("topic", topic), [event])) as call:
+            call.results = [publish(topic, call.events[0], level, call_id)]
+        return call.results[0]
+
+    def _direct(self) -> DirectPublisher | None:
+        """Return the path on which the calling thread publishes itself, if this client has one."""
+        return None
+
     def close(self) -> None:
         """Flush open publishers, leave consumer groups and disconnect. Idempotent.
 
         This does nothing for the client that a `Worker` lends to a handler.
 
         Raises:
-            ChronosError: see `BufferedPublisher.flush`.
+            ChronosError: buffered events failed, and nothing has raised their errors.
         """
+        self._close()
+
+    def _close(self) -> None:
+        """Do nothing, because this client only borrows its connections."""
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *exc_info: object) -> None:
-        self.close()
+        try:
+            self.close()
+        except ChronosError as failure:
+            error = exc_info[1] if exc_info else None
+            if not isinstance(error, Exception | KeyboardInterrupt):
+                raise  # It also replaces a `SystemExit`, whose code may be 0.
+            error.add_note(failure.message)
 
     @property
     def dlq(self) -> SyncDeadLetters:
@@ -264,7 +337,7 @@ class SyncClient(SyncWrapper[Client]):
         *,
         replication: int | None = None,
         min_insync: int | None = None,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
         retention: Duration | None = None,
         **settings: int | str,
     ) -> TopicInfo:
@@ -286,7 +359,7 @@ class SyncClient(SyncWrapper[Client]):
         self,
         name: str,
         *,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
         retention: Duration | None = None,
         reset: Iterable[str] = (),
         **settings: int | str,
@@ -310,11 +383,17 @@ class SyncClient(SyncWrapper[Client]):
         linger: Duration = 0.005,
         max_batch: int = 1000,
         max_buffered: int = 10_000,
-        acks: str | None = None,
+        acks: AckLevel | None = None,
+        strict: bool = False,
     ) -> Iterator[SyncPublisher]:
         """Open a publisher that batches single events; see `Client.publisher`."""
         publisher = self._wrapped.publisher(
-            topic, linger=linger, max_batch=max_batch, max_buffered=max_buffered, acks=acks
+            topic,
+            linger=linger,
+            max_batch=max_batch,
+            max_buffered=max_buffered,
+            acks=acks,
+            strict=strict,
         )
         with self._bridge.enter(publisher, complete_on_close=True) as sends:
             yield SyncPublisher(self._bridge, sends)
@@ -332,7 +411,7 @@ class SyncClient(SyncWrapper[Client]):
         *,
         group: str,
         credits: int = 256,  # noqa: A002 - public API name
-        mode: str = "ordered",
+        mode: Mode = "ordered",
         start: Time = "earliest",
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,
@@ -361,7 +440,10 @@ class _Connected(NamedTuple):
 
 
 class _OwningClient(SyncClient):
-    """A blocking client that has its own thread and connections in each process that uses it."""
+    """A blocking client that has its own thread and connections in each process that uses it.
+
+    It overrides no public method, so that patching one of `SyncClient` intercepts its calls.
+    """
 
     def __init__(self, connect: Connect, *, lazy: bool) -> None:
         self._connect = connect
@@ -389,49 +471,12 @@ class _OwningClient(SyncClient):
     def _wrapped(self) -> Client:
         return self._in_this_process().client
 
-    @wraps(Client.publish, assigned=("__doc__",))
-    def publish(  # type: ignore[override]
-        self,
-        topic: str,
-        payload: Data | None = None,
-        *,
-        json: object = NO_JSON,
-        message_id: MessageId | None = None,
-        key: Key | None = None,
-        meta: Meta | None = None,
-        at: Time | None = None,
-        after: Duration | None = None,
-        expires_at: Time | None = None,
-        expires_after: Duration | None = None,
-        acks: str | None = None,
-        replace: bool = False,
-        idempotency_key: str | None = None,
-    ) -> PublishResult:
-        connected = self._in_this_process()
-        ids, seams = connected.client._ids, connected.client._seams  # noqa: SLF001 - not public
-        event = new_event(
-            payload_of(payload, json),
-            message_id=ids.take(1)[0] if message_id is None and not replace else message_id,
-            key=key,
-            meta=meta,
-            at=at,
-            after=after,
-            expires_at=expires_at,
-            expires_after=expires_after,
-            now_ms=seams.now_ms,
-        )
-        call_id = replace_call(replace, idempotency_key, ids)
-        if event.message_id is None:
-            return self.publish_many(topic, [event], replace=True)[0]  # It reports the mistake.
-        publish, level = connected.direct.publish, check_acks(acks)
-        if not publish_hooks:
-            return publish(check_name("topic", topic), event, level, call_id)
-        with hooked(Publication(check_name("topic", topic), [event])) as call:
-            call.results = [publish(topic, call.events[0], level, call_id)]
-        return call.results[0]
+    @override
+    def _direct(self) -> DirectPublisher:
+        return self._in_this_process().direct
 
     @override
-    def close(self) -> None:
+    def _close(self) -> None:
         self._closed = True
         if connected := self._connected.get(os.getpid()):
             connected.thread.close()

@@ -50,6 +50,8 @@ class Consumer:
         self._now = current_token().backend_class.current_time
         #: The deadline of each running call, earliest first.
         self._running: dict[Slot, float] = {}
+        #: With `strict_concurrency`: when each call that keeps its place timed out.
+        self._overdue: dict[HandlerThread, float] = {}
         #: Replaced threads, whose calls had not returned when last checked.
         self._lost: list[HandlerThread] = []
 
@@ -61,7 +63,8 @@ class Consumer:
     @property
     def stuck(self) -> bool:
         """Whether a call has outlived its timeout and cannot be interrupted or replaced."""
-        return any(at_s + _STUCK_S < self._now() for at_s in self._running.values())
+        deadlines_s = (*self._running.values(), *self._overdue.values())
+        return any(at_s + _STUCK_S < self._now() for at_s in deadlines_s)
 
     @property
     def lost_threads(self) -> int:
@@ -79,7 +82,9 @@ class Consumer:
             while True:
                 with closing(self._new_slot()) as slot:
                     await self._serve_until_timeout(events, slot)
-                if slot.thread is not None:
+                if slot.thread is not None and self._handler.strict_concurrency:
+                    await self._wait_for_overdue(slot.thread)
+                elif slot.thread is not None:
                     self._lost.append(slot.thread)
                     if self.lost_threads > self._handler.max_lost_threads:
                         raise WorkerStuck(
@@ -87,6 +92,13 @@ class Consumer:
                             f" timed out, and max_lost_threads is {self._handler.max_lost_threads}:"
                             " restart the process, and give the handler's requests timeouts"
                         )
+
+    async def _wait_for_overdue(self, thread: HandlerThread) -> None:
+        self._overdue[thread] = self._now()
+        try:
+            await thread.wait_until_idle()
+        finally:
+            del self._overdue[thread]
 
     async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
         event, error, started_s = None, None, 0.0

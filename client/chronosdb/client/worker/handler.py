@@ -9,6 +9,7 @@ from typing import Any, Literal, TypeAlias, TypeVar
 
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.worker.signature import Source
+from chronosdb.wire.choices import Mode
 from chronosdb.wire.event import Time
 
 
@@ -21,7 +22,7 @@ class Handler:
     threaded: bool
     topic: str
     group: str
-    mode: str | None
+    mode: Mode | None
     start: Time
     concurrency: int
     credits: int
@@ -31,6 +32,7 @@ class Handler:
     group_rate: float | None
     max_lost_threads: int
     priority: int
+    strict_concurrency: bool
 
 
 @dataclass(frozen=True, slots=True)

@@ -63,6 +63,11 @@ class HandlerThread:
         await self._wait(returned)
         return result.wait()
 
+    async def wait_until_idle(self) -> None:
+        """Wait until the latest call has returned."""
+        if self._returned is not None:
+            await self._returned.wait()
+
     def traceback(self) -> TracebackType | None:
         """Return where the running call is now."""
         frame, trace = sys._current_frames().get(self._ident), None  # noqa: SLF001 - documented

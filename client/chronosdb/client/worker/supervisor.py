@@ -39,7 +39,7 @@ class WorkerStatus:
     ready: bool = False
     #: Whether it is ready and not stuck, and can take events or is handling one.
     healthy: bool = False
-    #: Whether an async call has ignored the cancellation at its timeout.
+    #: Whether a call has outlived its timeout, and can be neither interrupted nor replaced.
     stuck: bool = False
     #: The threads that are still in a call that timed out.
     lost_threads: int = 0

@@ -27,6 +27,7 @@ from chronosdb.client.worker.handler import CallReport, Handler, Middleware
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.client.worker.signature import bind, is_async
 from chronosdb.client.worker.supervisor import Supervisor, WorkerStatus
+from chronosdb.wire.choices import Mode
 from chronosdb.wire.controls import check_control
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration, Time
@@ -92,12 +93,13 @@ class Worker:
         timeout: Duration = 300.0,
         rate: float | None = None,
         group_rate: float | None = None,
-        mode: str | None = None,
+        mode: Mode | None = None,
         start: Time = "earliest",
         credits: int | None = None,  # noqa: A002 - public API name
         buffer_bytes: int = BUFFER_BYTES,
         max_lost_threads: int | None = None,
         priority: int = 0,
+        strict_concurrency: bool = False,
     ) -> Callable[[F], F]:
         """Return a decorator that registers a function to handle the events of `topic`.
 
@@ -126,6 +128,8 @@ class Worker:
                 `WorkerStuck`. The default is the concurrency plus 16.
             priority: Under the worker's own `concurrency`, a free call goes to the handler with the
                 highest priority that has an event.
+            strict_concurrency: Whether a `def` call that timed out keeps its place until it returns,
+                so that there are never more than `concurrency` calls. Its thread is not replaced.
 
         Raises:
             InvalidArgument: an argument is invalid, or the topic and group have a handler already.
@@ -177,6 +181,7 @@ class Worker:
                 group_rate=group_rate,
                 max_lost_threads=lost,
                 priority=priority,
+                strict_concurrency=strict_concurrency,
             )
             return function
 

@@ -6,6 +6,7 @@ from typing import Annotated, Final, TypeAlias
 
 from msgspec import Meta
 
+from chronosdb.wire.choices import EventState, FoundState
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Millis, PartitionRequest
@@ -15,7 +16,7 @@ Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
 #: Identifies a request across its retries.
 RequestToken: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
 #: The states of an event, by their code in `Published.states`.
-STATES: Final = ("pending", "fired", "cancelled")
+STATES: Final[tuple[EventState, ...]] = ("pending", "fired", "cancelled")
 
 
 class Published(Answer, frozen=True, array_like=True, tag=21):
@@ -57,7 +58,7 @@ class Replace(PartitionRequest[Published], frozen=True, array_like=True, tag=140
     partitions: ChosenOf = 0
 
 
-def states_of(response: Published, count: int) -> list[str | None]:
+def states_of(response: Published, count: int) -> list[EventState | None]:
     """Return the state of each of a batch's `count` events that is a duplicate, or else None."""
     if not response.states:
         return [None] * count
@@ -73,7 +74,7 @@ class GetReply(Answer, frozen=True, array_like=True, tag=23):
 
     large = True
 
-    state: str
+    state: FoundState
     offset: Count = 0
     published_ms: Millis = 0
     batch: memoryview = memoryview(b"")

@@ -6,6 +6,7 @@ from typing import Annotated
 
 from msgspec import Meta, Struct, field
 
+from chronosdb.wire.choices import GroupMode
 from chronosdb.wire.limits import MAX_PAUSE_REASON_CHARS
 from chronosdb.wire.messages.base import Answer, Millis, Name, Request
 from chronosdb.wire.messages.connection import Done
@@ -43,7 +44,7 @@ class GroupSummary(Struct, frozen=True, array_like=True):
     """
 
     name: str
-    mode: str
+    mode: GroupMode
     created_ms: int
     members: int
     lag: int
@@ -105,7 +106,7 @@ class GroupInfo(Struct, frozen=True, array_like=True):
 
     topic: str
     name: str
-    mode: str
+    mode: GroupMode
     created_ms: int
     generation: int
     partitions: list[GroupPartition]

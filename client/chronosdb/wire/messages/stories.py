@@ -6,6 +6,7 @@ from typing import Annotated, Final, Literal, TypeAlias
 
 from msgspec import Meta, Struct, field
 
+from chronosdb.wire.choices import OutcomeState
 from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import (
     Answer,
@@ -72,7 +73,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     """
 
     group: str
-    state: str
+    state: OutcomeState
     attempt: int = 0
     next_ts: int | None = None
     worker: WorkerInfo | None = None

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from array import array
+from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -26,7 +27,7 @@ class PublishResult:
     offsets: list[int]
     duplicates: list[bool]
     #: The state of each duplicate's original; None for a new event.
-    states: list[str | None]
+    states: Sequence[str | None]
 
     @classmethod
     def of(cls, response: m.Published, count: int) -> PublishResult:
@@ -76,4 +77,4 @@ def encode_event(found: Found, event: Slice) -> m.GetReply:
     if found.moved_ms is not None:
         batch = batch.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
     published_ms = event.stored.published_at(event.start)
-    return m.GetReply(NO_REQUEST, found.state, found.offset, published_ms, batch.blob)
+    return m.GetReply(NO_REQUEST, found.state.value, found.offset, published_ms, batch.blob)

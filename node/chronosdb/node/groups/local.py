@@ -69,7 +69,7 @@ class LocalGroups:
         return GroupInfo(
             topic,
             name,
-            mode="",
+            mode="",  # type: ignore[arg-type]  # Merging the parts fills it in.
             created_ms=0,
             generation=generation,
             partitions=[_row(partition, at, now_ms) for partition, at in _progress(led, name)],

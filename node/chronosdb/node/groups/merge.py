@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from typing import cast
 
 from chronosdb.node.groups.controls import controls_of
 from chronosdb.node.peers.fanout_messages import GroupParts
 from chronosdb.raft import GroupInfo as GroupMetadata
+from chronosdb.wire.choices import GroupMode
 from chronosdb.wire.messages import GroupInfo, GroupMember, GroupSummary
 
 
@@ -24,7 +26,7 @@ def summaries(
     return [
         GroupSummary(
             info.group,
-            info.mode,
+            cast("GroupMode", info.mode),
             info.created_ms,
             len(members.get(info.group, ())),
             lags.get(info.group, 0),
@@ -49,7 +51,7 @@ def group(info: GroupMetadata, partitions: int, parts: Mapping[str, GroupInfo]) 
     return GroupInfo(
         info.topic,
         info.group,
-        info.mode,
+        cast("GroupMode", info.mode),
         info.created_ms,
         generation if members else 0,
         [row for _, row in sorted(rows.items())],

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Final
+from typing import Final, cast
 
 from msgspec.structs import astuple, replace
 
@@ -16,6 +16,7 @@ from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
 from chronosdb.sched import RetryRows
 from chronosdb.wal import OutOfRange
+from chronosdb.wire.choices import OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
 
 _STATES: Final[dict[int, str]] = {
@@ -97,7 +98,7 @@ class OutcomeReader:
             name = letter_id(leader, group, leader.state.groups[group].since_ms, position)
             return GroupOutcome(group, "dead", letter_id=name.decode())
         if state is not None:
-            return GroupOutcome(group, state)
+            return GroupOutcome(group, cast("OutcomeState", state))
         outcome = self._unsettled(group, position)
         if outcome.state != "running" and expires_ms is not None and expires_ms <= self._now_ms:
             return GroupOutcome(group, "expired")  # It is settled once a member asks for events.

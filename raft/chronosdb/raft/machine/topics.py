@@ -309,7 +309,7 @@ def _existing(topic: TopicInfo, request: CreateTopic) -> Result:
     detail = (
         f"topic {quoted(topic.name)} exists with partitions={topic.partitions}, "
         f"settings={dict(topic.settings)}; asked for partitions={request.partitions}, "
-        f"settings={dict(sorted(request.settings.items()))}"
+        f"settings={dict(sorted(request.settings.items()))}; change its settings with update_topic"
     )
     return Result(Status.CONFLICT, detail, id=topic.id)
 

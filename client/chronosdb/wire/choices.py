@@ -1,0 +1,25 @@
+"""The types of arguments and fields that hold one of a few words.
+
+Type checkers see the words and catch a misspelling. At run time the types are `str`, so that a client
+can decode a word that a later version adds.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Literal, TypeAlias
+
+if TYPE_CHECKING:
+    AckLevel: TypeAlias = Literal["leader", "quorum", "all"]
+    #: The modes that a client can ask for, and those that a group can have.
+    Mode: TypeAlias = Literal["ordered", "shared", "keyed", "fair"]
+    GroupMode: TypeAlias = Literal[Mode, "kafka"]
+    EventState: TypeAlias = Literal["pending", "fired", "cancelled"]
+    #: The answer to a lookup, which is empty for an unknown id.
+    FoundState: TypeAlias = Literal[EventState, ""]
+    #: What has become of a fired event in one group.
+    ActiveState: TypeAlias = Literal["running", "retrying"]
+    OutcomeState: TypeAlias = Literal[
+        ActiveState, "waiting", "acked", "expired", "withdrawn", "dead", "skipped", "finished"
+    ]
+else:
+    AckLevel = Mode = GroupMode = EventState = FoundState = ActiveState = OutcomeState = str
