@@ -8,6 +8,7 @@ features meet. Steps aim at the model's present events, giving each state the sa
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
+from itertools import count
 from random import Random
 
 from tests.spec.model import Settings
@@ -104,6 +105,7 @@ class Generator:
             self._weights["restart"] = 2
         else:
             self._weights.pop("strand", None)
+        self._lost = count(1000)
         entrances = (*_CALLS, "transaction", "kafka")
         self._entrances = {one for one in entrances if random.random() < 0.6}
         self._keys = random.sample(KEYS, random.choice((2, 2, 3, 4)))
@@ -312,7 +314,7 @@ class Generator:
         return {"how": how, "partition": self._partition()}
 
     def _strand(self):
-        number = len(self._published) + 1000
+        number = next(self._lost)
         return {"id": f"lost{number}", "key": self._pick(*self._keys), "number": number}
 
     def _audit(self):
