@@ -16,8 +16,11 @@ OPERATIONS = (
     *("create_group", "reset_group", "pause_group", "advance", "restart", "audit"),
 )
 #: A held event has fired, and is kept for its group. Its other states are those in a second group.
+#: It expires only in a jump of the clock, which ends its lease, and a program then drops it.
 IMPOSSIBLE = {
-    (operation, state) for operation in _SETTLING for state in ("pending", "cancelled", "compacted")
+    (operation, state)
+    for operation in _SETTLING
+    for state in ("pending", "cancelled", "compacted", "expired")
 }
 
 

@@ -453,7 +453,8 @@ class Model:
 
     def lag(self, group):
         least = len(self.unfinished(group))
-        return range(least, least + len(self.passed_over(group)) + 1)
+        gaps = sum(one.removed for one in group.outcomes if self.settings.cleanup == "compact")
+        return range(least, least + len(self.passed_over(group)) + gaps + 1)
 
     def running(self, group):
         return [one for one in self.unfinished(group) if group.outcomes[one].state == "running"]

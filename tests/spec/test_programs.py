@@ -78,6 +78,17 @@ def test_a_refused_replacement_leaves_the_event_that_kafka_placed(via):
     )
 
 
+def test_an_erasure_reaches_an_event_whose_rescheduling_is_forgotten():
+    moved = step("reschedule", via="native", id="a", key="ann", at=None)
+    events = publish(1, id="a", at=4.5), publish(2, "bob", at=4.5)
+    check(group(), *events, moved, advance(25), ERASE, cleanup="delete")
+
+
+def test_a_release_leaves_the_event_in_another_groups_buffer():
+    other, release = step("receive", group="h"), step("release", group="g", index=0)
+    check(group(), group(name="h"), other, publish(1), RECEIVE, release, other, RECEIVE)
+
+
 def test_an_erasure_reaches_more_failures_than_a_story_shows():
     check(group(), publish(1), step("struggle", group="g", times=12), ERASE, max_attempts=20)
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from itertools import islice
+from functools import partial
+from itertools import chain, islice
 from typing import Final, TypeVar
 
 import numpy as np
@@ -131,13 +132,13 @@ class Fetcher:
         """Find where an event fired, below position `end`. Return None if that record is deleted."""
         stored, row, _ = await self.one(offset)
         moved_ms = await patiently(self._state.timers.due_of, offset)
-        steps = search(
-            self._state.index.log,
-            offset,
-            due_ms=stored.batch.due[row] if moved_ms is None else moved_ms,
-            published_ms=stored.published_at(row),
-            end=end,
-        )
+        published_ms = stored.published_at(row)
+        due_ms = stored.batch.due[row] if moved_ms is None else moved_ms
+        find = partial(search, self._state.index.log, offset, published_ms=published_ms, end=end)
+        steps = find(due_ms=due_ms)
+        if due_ms > published_ms and not self._state.dedup.is_reserved(offset):
+            # It may have been moved to an earlier time, which is forgotten with its id.
+            steps = chain(steps, find(due_ms=published_ms))
         while done := await self.in_thread(lambda: list(islice(steps, 1))):
             if done[0] is not None:
                 return done[0]
