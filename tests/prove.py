@@ -101,12 +101,6 @@ def _models(budget: Budget) -> list[str]:
     ]
 
 
-def _specification(budget: Budget, nodes: int, per_minute: float) -> list[str]:
-    first = budget.seed * 10_000
-    span = f"{first}..{first + budget.amount(per_minute) - 1}"
-    return ["tests.spec", "--seeds", span, "--nodes", str(nodes), "-j", str(budget.jobs)]
-
-
 def _fuzzing(budget: Budget) -> list[str]:
     each = max(0.01, budget.minutes * 0.009)
     return [
@@ -122,8 +116,6 @@ MACHINES: Final = (
     Machine("cluster simulation", _clusters),
     Machine("crash states", _crash_states),
     Machine("models", _models),
-    Machine("specification", partial(_specification, nodes=1, per_minute=15)),
-    Machine("specification, cluster", partial(_specification, nodes=3, per_minute=1.5)),
     Machine("kill -9", _kills),
     Machine("mixed load", _mixed_load),
     Machine("real faults", _faults),

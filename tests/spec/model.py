@@ -76,6 +76,8 @@ class Event:
     withdrawn: bool = False
     #: It had expired when it was withdrawn, so a group may report either.
     withdrawn_late: bool = False
+    #: The groups that it was withdrawn from, including deleted ones.
+    withdrawn_from: list = field(default_factory=list)
     #: Retention or compaction is allowed to remove it, and has been seen to.
     removable: bool = False
     removed: bool = False
@@ -381,6 +383,8 @@ class Model:
         answers = {"already_fired"}
         if any(group.outcomes[event].state == "withdrawn" for group in self.groups.values()):
             answers = {"partly_cancelled"}
+        elif any(group not in self.groups.values() for group in event.withdrawn_from):
+            answers.add("partly_cancelled")
         return answers | {"already_fired"} if event.withdrawn_late else answers
 
     def _takers(self, event, reach):
@@ -395,6 +399,8 @@ class Model:
         for outcome in self._takers(event, reach):
             outcome.state = "withdrawn"
             event.withdrawn_late |= self.is_expired(event)
+        groups = self.groups.values()
+        event.withdrawn_from += [one for one in groups if one.outcomes[event].state == "withdrawn"]
         event.withdrawn |= not any(map(_has_started, outcomes))
 
     # ---- groups ------------------------------------------------------------------------------
