@@ -168,8 +168,8 @@ def test_a_cancelled_consumer_keeps_its_messages_until_its_channel_closes(connec
         assert successor.ack_all(1) == [1]
 
 
-@pytest.mark.parametrize("eta", [None, "2020-01-01T00:00:00+00:00"])
-def test_kombus_retry_after_a_lost_response_sends_once(connection, monkeypatch, eta):
+@pytest.mark.parametrize(("eta", "retries"), [(None, 1), (None, 0), ("2020-01-01T00:00:00Z", 0)])
+def test_kombus_retry_after_a_lost_response_sends_once(connection, monkeypatch, eta, retries):
     publish, losses = broker.Broker.publish, [Timeout("lost")] * 2
 
     def lossy(*arguments, **options):
@@ -179,7 +179,7 @@ def test_kombus_retry_after_a_lost_response_sends_once(connection, monkeypatch, 
 
     monkeypatch.setattr(broker.Broker, "publish", lossy)
     for _ in range(2):
-        send(connection, "same", headers=task("a", eta), retry=True)
+        send(connection, "same", headers=task("a", eta, retries=retries), retry=True)
         losses.append(Timeout("lost"))
     assert Receiver(connection).ack_all(2) == ["same", "same"]
 
