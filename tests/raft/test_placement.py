@@ -83,28 +83,5 @@ def test_placement_matches_earlier_versions():
     assert [place(7, p, racks, 3) for p in range(4)] == GOLDEN
 
 
-held = st.lists(st.sampled_from(["", "a", "b", "c", "gone"]), min_size=1, max_size=40)
-
-
-@given(st.integers(1, 1000), held, st.sets(st.sampled_from("abcd"), min_size=1))
-def test_single_replicas_are_balanced_with_minimal_movement(topic_id, before, nodes):
-    after = evenly(topic_id, before, nodes)
-    assert after == evenly(topic_id, before, sorted(nodes))
-    counts = Counter(after)
-    shares = [counts[node] for node in nodes]
-    assert max(shares) - min(shares) <= 1
-    for node in nodes:
-        kept = sum(was == now == node for was, now in zip(before, after, strict=True))
-        assert kept == min(before.count(node), counts[node])
-
-
-def test_a_balanced_placement_moves_only_to_a_new_node():
-    first = evenly(3, [""] * 12, list("abc"))
-    assert evenly(3, first, list("abc")) == first
-    grown = evenly(3, first, list("abcd"))
-    assert {now for was, now in zip(first, grown, strict=True) if was != now} == {"d"}
-    assert Counter(grown) == dict.fromkeys("abcd", 3)
-
-
 def test_single_replica_placement_matches_earlier_versions():
-    assert "".join(evenly(7, [""] * 8, ["a", "b"])) == "abbbbaaa"
+    assert "".join(evenly(7, 8, ["a", "b"])) == "abbbbaaa"

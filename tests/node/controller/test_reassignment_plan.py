@@ -178,27 +178,18 @@ def test_draining_never_reduces_redundancy(
 
 @given(_names, st.integers(1, 6), st.integers(1, 3), _rngs)
 @settings(max_examples=30, deadline=None)
-def test_rebalancing_moves_replicas_only_to_the_new_node(
+def test_rebalancing_evens_out_the_leaders(
     names: list[str], partitions: int, replication: int, rng: Random
 ) -> None:
-    old, new = names[:-1], names[-1]
-    c = Cluster(old, partitions, replication)
-    before = c.topic
-    c.join(new)
+    c = Cluster(names[:-1], partitions, replication)
+    c.join(names[-1])
     for move in reassignment_plan.rebalanced(c.state.view):
         c.done(PlanMoves((move,)))
     c.play(rng)
-    expected = Cluster(names, partitions, replication).topic
     t = c.topic
-    for p in range(partitions):
-        assert set(t.replicas[p]) - set(before.replicas[p]) <= {new}
-        if len(old) >= replication:
-            assert len(set(before.replicas[p]) - set(t.replicas[p])) <= 1
-        assert t.replicas[p] == expected.replicas[p] or replication == 1
-        assert set(t.isrs[p]) == set(t.replicas[p])
-    if replication == 1:
-        shares = [reassignment_plan.replica_count(c.state.view, node) for node in names]
-        assert max(shares) - min(shares) <= 1
+    assert list(map(set, t.isrs)) == list(map(set, t.replicas))
+    shares = [[replicas[0] for replicas in t.replicas].count(node) for node in names]
+    assert max(shares) - min(shares) <= 1
     assert reassignment_plan.rebalanced(c.state.view) == []
 
 

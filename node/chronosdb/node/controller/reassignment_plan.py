@@ -17,7 +17,8 @@ from chronosdb.node.controller.election_rules import PartitionLeadership, leader
 from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.replication.quorum import quorum
 from chronosdb.raft import NO_LEADER, ClusterView, Move, NodeState, PartitionChange, TopicInfo
-from chronosdb.raft.machine.placement import evenly, extended, place
+from chronosdb.raft.machine.balance import Wanted, balanced
+from chronosdb.raft.machine.placement import extended, place
 
 #: The states of nodes that must give up all replicas.
 LEAVING: Final = frozenset({NodeState.DRAINING, NodeState.LOST})
@@ -138,38 +139,27 @@ def _fewer(one: _Place, remaining: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def rebalanced(view: ClusterView) -> list[Move]:
-    """List the moves that give each partition its ideal placement on the live nodes.
+    """List the moves that spread leaders and replicas evenly over the live nodes.
 
-    Rendezvous hashing minimizes movement: a new node gets its share, and old nodes exchange
-    nothing. Single-replica partitions move until the shares are even.
+    A partition stays as it is if the move would cost it a replica.
     """
     racks = eligible_racks(view)
-    even = _even_placement(view, racks)
-    targets = [(one, even.get(one.key) or one.best(racks)) for one in _places(view) if one.replicas]
-    return [
-        one.to(target)
-        for one, target in targets
-        if target != one.bound_for and len(target) >= min(one.copies, len(one.replicas))
-    ]
+    places, stuck = [], []
+    for one in _places(view):
+        if one.replicas and len(racks) >= min(one.copies, len(one.replicas)):
+            places.append(one)
+        else:
+            stuck.append(one.bound_for)
+    targets = balanced(
+        [Wanted(*one.key, one.bound_for, one.copies) for one in places], racks, stuck
+    )
+    return [one.to(to) for one, to in zip(places, targets, strict=True) if to != one.bound_for]
 
 
 def cancelled(view: ClusterView) -> list[Move]:
     """List the moves that cancel all reassignments, keeping old replicas and dropping new ones."""
     moving = [one for one in _places(view) if one.topic.target(one.partition)]
     return [one.to(_fewer(one, one.replicas)) for one in moving]
-
-
-def _even_placement(
-    view: ClusterView, racks: Collection[str]
-) -> dict[tuple[int, int], tuple[str, ...]]:
-    """Return an even placement for the partitions of single-replica topics."""
-    found: dict[tuple[int, int], tuple[str, ...]] = {}
-    for topic in view.topics.values():
-        places = [_Place(view, topic, p) for p in range(topic.partitions)]
-        if racks and all(one.copies == len(one.bound_for) == 1 for one in places):
-            new = evenly(topic.id, [one.bound_for[0] for one in places], racks)
-            found.update({one.key: (node,) for one, node in zip(places, new, strict=True)})
-    return found
 
 
 def initial_placements(view: ClusterView, assignable: Collection[str]) -> list[PartitionChange]:

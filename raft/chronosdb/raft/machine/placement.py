@@ -1,7 +1,8 @@
-"""Deterministic replica placement. Every node and version must compute the same result.
+"""Replica placement by hashing. Every node and version must compute the same result.
 
 Rendezvous hashing ranks the nodes for each partition, so adding or removing a node moves at most
-one replica per partition. Topics with a single replica are balanced exactly instead.
+one replica per partition. This needs no knowledge of other partitions, but is only roughly even:
+see `balance`.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ def extended(
     replicas: int,
 ) -> tuple[str, ...]:
     """Add nodes to the replica list `kept`, up to `replicas`, preferring the least used racks."""
-    scores = {node: _score(topic_id, partition, node) for node in racks}
+    scores = {node: score(topic_id, partition, node) for node in racks}
     others = sorted(racks.keys() - set(kept), key=lambda n: (scores[n], n), reverse=True)
     chosen = list(kept)
     used = Counter(racks[node] for node in chosen)
@@ -43,41 +44,20 @@ def extended(
     return tuple(chosen)
 
 
-def evenly(topic_id: int, held: Sequence[str], nodes: Collection[str]) -> tuple[str, ...]:
-    """Choose a node for each partition of a single-replica topic, spreading them evenly.
-
-    The nodes' partition counts differ by at most one, which hashing alone would not ensure. `held`
-    gives each partition's current node, or "" for none. A partition stays where it is unless its
-    node has too many.
-    """
+def evenly(topic_id: int, partitions: int, nodes: Collection[str]) -> tuple[str, ...]:
+    """Choose a node for each partition of a new single-replica topic, below feature level 3."""
     assert nodes, "placement needs at least one node"
-    scores = {(p, node): _score(topic_id, p, node) for p in range(len(held)) for node in nodes}
-    quota = _shares(topic_id, held, nodes)
-    chosen = [""] * len(held)
-    keepers = sorted(
-        (p for p, node in enumerate(held) if node in nodes), key=lambda p: scores[p, held[p]]
-    )
-    for p in reversed(keepers):
-        if quota[held[p]]:
-            chosen[p] = held[p]
-            quota[held[p]] -= 1
-    for p in range(len(held)):
-        if not chosen[p]:
-            chosen[p] = max((n for n in nodes if quota[n]), key=lambda n: (scores[p, n], n))
-            quota[chosen[p]] -= 1
+    share, over = divmod(partitions, len(nodes))
+    ranked = sorted(nodes, key=lambda n: (score(topic_id, partitions, n), n), reverse=True)
+    quota = {node: share + (number < over) for number, node in enumerate(ranked)}
+    chosen: list[str] = []
+    for p in range(partitions):
+        _, node = max((score(topic_id, p, node), node) for node in nodes if quota[node])
+        chosen.append(node)
+        quota[node] -= 1
     return tuple(chosen)
 
 
-def _shares(topic_id: int, held: Sequence[str], nodes: Collection[str]) -> dict[str, int]:
-    """Return how many partitions each node should hold for an even spread.
-
-    Any remainder goes to the nodes that currently hold the most partitions.
-    """
-    share, over = divmod(len(held), len(nodes))
-    have = Counter(held)
-    ranked = sorted(nodes, key=lambda n: (have[n], _score(topic_id, len(held), n), n), reverse=True)
-    return {node: share + (number < over) for number, node in enumerate(ranked)}
-
-
-def _score(topic_id: int, partition: int, node: str) -> bytes:
+def score(topic_id: int, partition: int, node: str) -> bytes:
+    """Rank a node for a partition: the highest score is the best."""
     return blake2b(f"{topic_id}/{partition}/{node}".encode(), digest_size=8).digest()

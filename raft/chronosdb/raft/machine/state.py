@@ -180,8 +180,8 @@ class ClusterState:
         return self._appliers.get(type(command), self._change_schedules)(command)
 
     def _create_topic(self, c: CreateTopic) -> Result:
-        replication = self._settings.get("replication", 1)
-        return self._topics.create(c, self._index, self.clock_ms, self._nodes.racks(), replication)
+        racks = self._nodes.racks()
+        return self._topics.create(c, self._index, self.clock_ms, racks, self._settings)
 
     def _delete_topic(self, c: DeleteTopic) -> Result:
         result = self._topics.delete(c)

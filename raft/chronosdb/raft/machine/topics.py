@@ -9,6 +9,7 @@ from types import MappingProxyType
 from typing import Any, TypeAlias
 
 from chronosdb.raft import limits
+from chronosdb.raft.machine.balance import Replicas, Wanted, balanced
 from chronosdb.raft.machine.commands import (
     AlterPartitions,
     CreateTopic,
@@ -19,6 +20,7 @@ from chronosdb.raft.machine.commands import (
     SetReplication,
     UpdateTopic,
 )
+from chronosdb.raft.machine.features import LEVEL_SETTING, FeatureLevel
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.partitions import (
     change_problem,
@@ -63,13 +65,13 @@ class Topics:
         return self._topics.get(name)
 
     def create(
-        self, c: CreateTopic, index: int, now_ms: int, racks: Racks, replication: int
+        self, c: CreateTopic, index: int, now_ms: int, racks: Racks, cluster: Settings
     ) -> Result:
-        """Create a topic. `replication` is the replication factor if its settings give none.
+        """Create a topic. `cluster` holds the cluster's settings.
 
         If there are too few nodes, the controller adds the missing replicas later.
         """
-        replication = c.settings.get("replication", replication)
+        replication = c.settings.get("replication", cluster.get("replication", 1))
         problem = (
             name_problem("topic", c.name)
             or _partitions_problem(c.partitions)
@@ -87,15 +89,25 @@ class Topics:
             return too_many("topics", limits.TOPICS_MAX)
         if self._partition_count + c.partitions > limits.PARTITIONS_MAX:
             return too_many("partitions in all topics", limits.PARTITIONS_MAX)
-        return self._add(c, index, now_ms, racks, replication)
+        placed = self._placed(c.partitions, racks, replication, cluster.get(LEVEL_SETTING, 0))
+        return self._add(c, index, now_ms, placed)
 
-    def _add(
-        self, c: CreateTopic, index: int, now_ms: int, racks: Racks, replication: int
-    ) -> Result:
+    def _placed(
+        self, partitions: int, racks: Racks, replication: int, level: int
+    ) -> tuple[Replicas, ...]:
+        """Choose the replicas of the next topic."""
+        if level >= FeatureLevel.V3 and len(racks) > 1:
+            wanted = [Wanted(self.next_id, p, (), replication) for p in range(partitions)]
+            others = [held for topic in self._topics.values() for held in topic.replicas]
+            return tuple(balanced(wanted, racks, others))
+        if replication == 1 and racks:
+            return tuple((node,) for node in evenly(self.next_id, partitions, racks))
+        return tuple(place(self.next_id, p, racks, replication) for p in range(partitions))
+
+    def _add(self, c: CreateTopic, index: int, now_ms: int, placed: tuple[Replicas, ...]) -> Result:
         topic_id = self.next_id
         self.next_id += 1
         self._partition_count += c.partitions
-        placed = _placed(topic_id, c.partitions, racks, replication)
         self._put(
             TopicInfo(
                 name=c.name,
@@ -280,14 +292,6 @@ def _too_few(nodes: int, fewest: int) -> Result:
         "the nodes that are down, or end a drain"
     )
     return Result(Status.NOT_NOW, detail)
-
-
-def _placed(
-    topic_id: int, partitions: int, racks: Racks, replication: int
-) -> tuple[tuple[str, ...], ...]:
-    if replication == 1 and racks:
-        return tuple((node,) for node in evenly(topic_id, [""] * partitions, racks))
-    return tuple(place(topic_id, p, racks, replication) for p in range(partitions))
 
 
 def _partitions_problem(partitions: int) -> str | None:
