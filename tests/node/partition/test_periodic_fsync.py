@@ -72,6 +72,7 @@ async def test_a_full_disk_does_not_delay_the_sync(clock, monkeypatch):
         await client.publish(event("a", START_MS + HOUR_MS), event("fires", START_MS + 500))
         with monkeypatch.context() as full:
             full.setattr(Log, "append", no_space)
+            full.setattr(Log, "has_space", lambda _: False)
             await node.wait(1200)
             await cut_power(node)
         await node.start()
