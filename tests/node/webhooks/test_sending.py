@@ -325,3 +325,12 @@ async def test_a_bug_in_a_sender_does_not_stop_the_node(clock, monkeypatch, capl
             await trio.sleep(0.5)
         await net.receiver.until(1)
         assert "unexpected error in the sender of webhook t/g" in caplog.text
+
+
+async def test_a_webhook_waits_for_its_rate_without_spinning(clock):
+    """Virtual time passes only while all tasks wait."""
+    async with hooked(clock) as (_, db, net):
+        await db.webhooks.create("t", "g", URL, rate=1)
+        for n in range(4):
+            await publish(db, 2, f"e{n}-", after=n * 1.7)
+        await net.receiver.until(8, within_s=30)

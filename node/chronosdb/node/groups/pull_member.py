@@ -22,6 +22,8 @@ PULL_BYTES: Final = 1024 * 1024
 #: The wait for ready events to be read from disk: for the first ones, and for further ones.
 _FIRST_READ_S: Final = 1.0
 _NEXT_READ_S: Final = 0.01
+#: The pause after a turn that gave nothing, because the group waits for its rate or for a read.
+_RETRY_S: Final = 0.001
 #: An id that no member has.
 _FORMER_HOLDER: Final = 0
 
@@ -71,8 +73,11 @@ class PullMember:
                     while member.credits and self._has_room() and (ready := self.ready()):
                         self._turn += 1  # Take turns, so that no partition starves the others.
                         ready[self._turn % len(ready)].wake()
+                        taken = len(frames)
                         with trio.move_on_after(_NEXT_READ_S):
                             await self._waiters.park()
+                        if len(frames) == taken:
+                            await trio.sleep(_RETRY_S)
                         if frames:
                             scope.deadline = min(scope.deadline, trio.current_time() + _NEXT_READ_S)
             finally:
