@@ -12,7 +12,7 @@ from pathlib import Path
 import httpx
 import pytest
 
-from chronosdb.client import Worker, connect, sync
+from chronosdb.client import RetryLater, Worker, connect, sync
 from chronosdb.testing import LocalNode
 from tests.support.soak import soak_after
 from tests.tidy.repository import ROOT
@@ -79,6 +79,27 @@ def test_a_worker_on_the_tests_own_event_loop_is_retried_after_an_advance(chrono
                     chronos_node.advance(hours=2)
 
     asyncio.run(scenario())
+
+
+def test_handlers_run_at_their_own_times_if_the_advance_waits_for_them(chronos_node):
+    worker, hours, began_s = Worker(), [], time.time()
+
+    @worker.handler("t", group="g")
+    async def handle(event):
+        await asyncio.sleep(0.02)
+        hours.append(round((time.time() - began_s) / 3600))
+        if event.attempt < 3:
+            raise RetryLater(3600)
+
+    async def scenario():
+        async with connect(chronos_node.address) as db:
+            await db.create_topic("t")
+            await db.publish("t", b"", after="1d")
+            async with worker.running(db):
+                await asyncio.to_thread(chronos_node.advance, days=2, wait_for="t")
+
+    asyncio.run(scenario())
+    assert hours == [24, 25, 26]
 
 
 def test_waiting_in_vain_names_the_group(chronos_node):

@@ -30,6 +30,7 @@ from chronosdb.testing.machine import Machine
 from chronosdb.wire.event import Time
 
 _HOST: Final = "127.0.0.1"
+_PATIENCE_S: Final = 30.0
 _POLL_S: Final = 0.005
 
 
@@ -101,23 +102,27 @@ class LocalNode:
         minutes: float = 0,
         seconds: float = 0,
         ms: float = 0,
+        wait_for: str | None = None,
     ) -> None:
         """Move the clock ahead by a duration, firing each event on time. See `advance_to`."""
         now_ms = self.now_ms
-        self._advance(time_ahead(now_ms + span_ms(days, hours, minutes, seconds, ms), now_ms))
+        when_ms = now_ms + span_ms(days, hours, minutes, seconds, ms)
+        self._advance(time_ahead(when_ms, now_ms), wait_for)
 
-    def advance_to(self, when: Time) -> None:
+    def advance_to(self, when: Time, *, wait_for: str | None = None) -> None:
         """Move the clock to `when`, and return once the events that came due are sent.
 
-        This does not wait for handlers; see `wait_until_handled`. They keep their leases.
+        If `wait_for` names a topic, the clock stops at each deadline until that topic is handled, so
+        that its handlers run at their events' times. Other handlers keep their leases.
 
         Raises:
             ValueError: `when` is in the past.
             TypeError: `when` is a naive datetime.
+            TimeoutError: see `wait_until_handled`.
         """
-        self._advance(time_ahead(when, self.now_ms))
+        self._advance(time_ahead(when, self.now_ms), wait_for)
 
-    def wait_until_handled(self, topic: str, timeout: float = 30.0) -> None:
+    def wait_until_handled(self, topic: str, timeout: float = _PATIENCE_S) -> None:
         """Wait until `topic` has a group, and its groups have nothing left to do for now.
 
         Each due event is then acked, dead, or waiting for a retry that `advance` would bring.
@@ -125,26 +130,12 @@ class LocalNode:
         Raises:
             TimeoutError: that takes over `timeout` seconds. The message names the groups.
         """
+        self._call(lambda: self._until_handled(topic, timeout))
 
-        async def wait() -> None:
-            with trio.move_on_after(timeout):
-                while self._unfinished(topic):
-                    await trio.sleep(_POLL_S)
-                    await self._machine.settle()
-            if unfinished := self._unfinished(topic):
-                raise TimeoutError(
-                    f"after {timeout:g} s, topic {topic!r} {unfinished}."
-                    " Is its worker running? One on the caller's own event loop needs"
-                    " `await asyncio.to_thread(node.wait_until_handled, topic)`"
-                )
-            await self._machine.settle()
-
-        self._call(wait)
-
-    def _advance(self, when_ms: int) -> None:
+    def _advance(self, when_ms: int, wait_for: str | None) -> None:
         if self._traveller is None:
             self._begin_travel()
-        self._call(lambda: self._advance_to(when_ms))
+        self._call(lambda: self._advance_to(when_ms, wait_for))
 
     def _begin_travel(self) -> None:
         try:
@@ -194,15 +185,30 @@ class LocalNode:
         if failure is not None:
             raise failure
 
-    async def _advance_to(self, when_ms: int) -> None:
+    async def _advance_to(self, when_ms: int, wait_for: str | None) -> None:
         clock = self._machine.clock
-        await self._machine.settle()
-        while (now_ms := clock.now_ms()) < when_ms:
+        while True:
+            await self._machine.settle()
+            if wait_for is not None:
+                await self._until_handled(wait_for, _PATIENCE_S)
+            if (now_ms := clock.now_ms()) >= when_ms:
+                return
             self._keep_leases(when_ms)
             stop_ms = min(when_ms, clock.next_ms(chores=False) or when_ms)
             self._traveller.shift(dt.timedelta(milliseconds=stop_ms - now_ms))
             clock.wake()
-            await self._machine.settle()
+
+    async def _until_handled(self, topic: str, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            while self._unfinished(topic):
+                await trio.sleep(_POLL_S)
+                await self._machine.settle()
+        if unfinished := self._unfinished(topic):
+            raise TimeoutError(
+                f"after {timeout_s:g} s, topic {topic!r} {unfinished}. Is its worker running? If"
+                " that is on the caller's own event loop, call this through `asyncio.to_thread`"
+            )
+        await self._machine.settle()
 
     def _keep_leases(self, when_ms: int) -> None:
         """Let the present leases last beyond `when_ms`, because handlers work in real time."""
@@ -220,7 +226,7 @@ class LocalNode:
         busy = (
             f"has due events for group {name!r}" for one, name in groups if _has_work(one, name)
         )
-        return next(busy, "") if groups else "has no group"
+        return next(busy, "") if groups else "has no group, or does not exist"
 
 
 def _has_work(partition: Partition, group: str) -> bool:
