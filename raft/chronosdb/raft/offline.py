@@ -70,6 +70,12 @@ def read_view(storage: Storage, directory: str) -> ClusterView:
     return state.view
 
 
+def last_index(storage: Storage, directory: str) -> int:
+    """Return the index of the last Raft entry in the files of a stopped node."""
+    with closing(Store.open(storage, directory).journal) as journal:
+        return journal.last_index
+
+
 def install_view(
     storage: Storage, directory: str, view: ClusterView, voters: Iterable[str]
 ) -> None:

@@ -321,6 +321,9 @@ def test_verify_reports_a_log_that_ends_before_its_watermark(
     os.truncate(segment, used // 2)
     assert run(["log", "verify", str(killed)]) == Exit.ERROR
     assert "DAMAGED" in capsys.readouterr().out
+    segment.unlink()
+    assert run(["log", "verify", str(killed)]) == Exit.ERROR
+    assert "no segments are left of the logs 1-0" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", ["journal", "journal.obsolete"])

@@ -272,15 +272,27 @@ async def test_the_node_refuses_to_start_until_a_loss_is_accepted(clock, row):
         for _ in range(2):
             with pytest.raises((LogCorrupt, DataLost)):
                 await node.start()
-        accept_loss(node)
         if row not in ACCEPTABLE:
+            with pytest.raises(DataLost, match="move that log out"):
+                accept_loss(node)
             with pytest.raises(LogCorrupt):
                 await node.start()
-            return
+            remove(node.disk, LOG)
+        assert accept_loss(node) or row not in ACCEPTABLE
         await node.start()
         await Scene(node).publish(count=1)
         async with node.library() as db:
             assert 1 <= await db.count_pending("t") <= EVENTS + 1
+
+
+async def test_the_loss_of_a_segment_that_left_its_index_can_be_accepted(clock):
+    async with broker(clock) as node:
+        await Scene(node).publish()
+        await node.stop()
+        node.disk.unlink(segment_files(node.disk, LOG)[-1])
+        assert accept_loss(node) == ["log 1-0 ends at lsn 0, but was synced beyond that"]
+        await node.start()
+        await Scene(node).publish(count=1)
 
 
 async def test_the_journal_outlasts_a_start_without_the_partitions(clock):

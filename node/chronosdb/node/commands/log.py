@@ -26,12 +26,13 @@ from chronosdb.node.integrity.quarantine import (
 )
 from chronosdb.node.integrity.republish import Report, Republisher
 from chronosdb.node.integrity.standalone import StandaloneGuard
-from chronosdb.node.integrity.watermarks import Mark, read_marks
+from chronosdb.node.integrity.watermarks import Mark, read_marks, synced_logs
 from chronosdb.node.partition.erasing.remover import TAIL
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import is_being_removed
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.describe import describe
+from chronosdb.raft import RaftError
 from chronosdb.wal import (
     DataDir,
     Disk,
@@ -68,11 +69,16 @@ def log() -> None:
 def verify_logs(app: App, directory: str) -> None:
     """Check every byte of the logs under DIR for corruption.
 
-    Exits with code 1 if a log or the commit journal is damaged. If the node is running, a write in
-    progress may be reported as torn bytes.
+    Exits with code 1 if a log or the commit journal is damaged or missing. The metadata is not
+    checked. If the node is running, a write in progress may be reported as torn bytes.
     """
     damaged_journals: list[str] = []
     disk = _journaled_disk(damaged_journals.append)
+    if missing := _missing_logs(disk, DataDir(directory)):
+        raise Failure(
+            f"no segments are left of the logs {', '.join(missing)}, which held records; unless"
+            " their topics were just deleted, put the files back or restore a backup"
+        )
     logs = _logs_or_fail(disk, directory)
     sizes = {path: _log_bytes(disk, path) for path in logs}
     reports: list[VerifyReport] = []
@@ -204,7 +210,7 @@ def replay(app: App, directory: str, *, accept_loss: bool) -> None:
                         note_loss((), why)
         finally:
             lock.release()
-    except WalError as error:
+    except (WalError, RaftError) as error:
         raise Failure(str(error)) from None
     if app.json:
         app.output.json({"directory": directory, "logs": count})
@@ -316,6 +322,20 @@ def _verify(disk: Disk, directory: str) -> VerifyReport | None:
         # A running node deleted old segments during the check; verify the remaining ones.
         return _verify(disk, directory)
     return report if report.ok or not is_being_removed(disk, directory) else None
+
+
+def _missing_logs(disk: Disk, data_dir: DataDir) -> list[str]:
+    """Name the logs of a standalone node that have a watermark, but no segment."""
+    if disk.exists(bootstrap_record_path(data_dir)):
+        return []
+    names = [PartitionId.of_log_id(i).directory for i in synced_logs(disk, data_dir.watermarks)]
+    paths = {name: data_dir.partition(name) for name in sorted(names)}
+    return [
+        name
+        for name, path in paths.items()
+        if not disk.exists(path)
+        or not (is_being_removed(disk, path) or any(n.endswith(".log") for n in disk.listdir(path)))
+    ]
 
 
 def _synced_lsn(disk: Disk, directory: str) -> int:

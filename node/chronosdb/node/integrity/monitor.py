@@ -6,7 +6,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.integrity.quarantine import awaiting_republish, expire_tails
+from chronosdb.node.integrity.quarantine import awaiting_republish, expire_tails, republish_command
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind
@@ -33,7 +33,7 @@ class QuarantineMonitor:
         return [
             kind.problem(
                 "the cluster has lost committed records that this node keeps in quarantine; on its"
-                f" machine, run `chronos log republish {path}`",
+                f" machine, run `{republish_command(path, manifest)}`",
                 topic=manifest.topic,
             )
             for path, manifest in found.items()

@@ -92,12 +92,18 @@ def quarantine(disk: Disk, directory: str, manifest: Manifest) -> str:
     write_manifest(disk, directory, manifest)
     aside = move_aside(disk, directory, manifest.created_ms)
     logger.error(
-        "the cluster has lost committed records of topic %r; they are quarantined on this node:"
-        " run `chronos log republish %s`",
-        manifest.topic,
-        aside,
+        "the cluster has lost committed records of %s; they are quarantined on this node: run `%s`",
+        f"topic {manifest.topic!r}"
+        if manifest.topic
+        else "a topic that its metadata does not know",
+        republish_command(aside, manifest),
     )
     return aside
+
+
+def republish_command(path: str, manifest: Manifest) -> str:
+    """Return the command that publishes a quarantined log's events again."""
+    return f"chronos log republish {path}{'' if manifest.topic else ' --topic TOPIC'}"
 
 
 def save_as_tail(disk: Disk, directory: str, manifest: Manifest) -> str:

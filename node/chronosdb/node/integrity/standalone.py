@@ -17,8 +17,18 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import is_being_removed
 from chronosdb.node.partition.views.state import acknowledged_lsn, discard_checkpoint
 from chronosdb.raft import ClusterView, RaftError, Replica
-from chronosdb.raft.offline import read_view
-from chronosdb.wal import DataDir, Disk, KeyValue, Log, LogCorrupt, LogMissing, LogOptions, WalError
+from chronosdb.raft.offline import last_index, read_view
+from chronosdb.wal import (
+    DataDir,
+    Disk,
+    KeyValue,
+    Log,
+    LogCorrupt,
+    LogMissing,
+    LogOptions,
+    WalError,
+    layout,
+)
 from chronosdb.wal.kv import after_prefix
 from chronosdb.wal.segment import LOG_ID_BYTES
 
@@ -101,30 +111,68 @@ class StandaloneGuard:
             self._watermarks.sync()
 
     def accept_loss(self, views: KeyValue) -> Iterator[str]:
-        """Let the node start with the logs that have lost their ends, and describe each.
+        """Let the node start with the logs and metadata that have lost their ends; describe each.
 
-        Corruption that a log itself proves is left as it is, and so is the evidence about that log.
+        Raises:
+            DataLost: at the end, if a log is corrupt before its end. That log is left as it is.
         """
-        for log_id in sorted({*self.logs(), *_logs_with_views(views)}):
+        names = self._disk.listdir(self._data_dir.partitions)
+        present = (one.log_id for one in filter(None, map(PartitionId.of_directory, names)))
+        corrupt = []
+        for log_id in sorted({*self.logs(), *_logs_with_views(views), *present}):
             one, store = PartitionId.of_log_id(log_id), views.namespaced(log_id)
+            directory = self._data_dir.partition(one.directory)
+            if one.directory in names and is_being_removed(self._disk, directory):
+                continue
             known_lsn = max(self.synced(one).value, acknowledged_lsn(store, log_id))
-            if known_lsn and (end_lsn := self._end_lsn(one, known_lsn)) < known_lsn:
-                discard_checkpoint(store)
-                self.synced(one).set(end_lsn)
-                yield f"log {one.directory} ends at lsn {end_lsn}, but was synced up to {known_lsn}"
-        self._raft_index.set(0)
+            if (end_lsn := self._end_lsn(directory)) is None:
+                if (end_lsn := self._end_lsn_without_index(directory)) is None:
+                    corrupt.append(directory)
+                    continue
+            elif end_lsn >= known_lsn:
+                continue
+            discard_checkpoint(store)
+            self.synced(one).set(end_lsn)
+            yield f"log {one.directory} ends at lsn {end_lsn}, but was synced beyond that"
+        synced = self._raft_index.value
+        if synced and (index := last_index(self._disk, self._data_dir.raft)) < synced:
+            yield f"the metadata ends at entry {index}, but was synced up to {synced}"
+            self._raft_index.set(0)
         self._watermarks.sync()
+        if corrupt:
+            raise DataLost(
+                f"the node still cannot start, because more than the end of {', '.join(corrupt)} is"
+                " damaged. Restore a backup. Or move that log out of the data directory, run this"
+                " command again, and save its readable events with `chronos log republish --topic`"
+            )
 
-    def _end_lsn(self, identity: PartitionId, if_corrupt: int) -> int:
-        directory = self._data_dir.partition(identity.directory)
+    def _end_lsn(self, directory: str) -> int | None:
+        """Return where a log ends, 0 if it is missing, or None if it is corrupt."""
         try:
             log = Log.open(self._disk, directory, LogOptions(), log_id=None, writable=False)
         except LogMissing:
             return 0
         except LogCorrupt:
-            return if_corrupt
+            return None
         log.close()
-        return if_corrupt if log.recovery.corruption else log.end_lsn
+        return None if log.recovery.corruption else log.end_lsn
+
+    def _end_lsn_without_index(self, directory: str) -> int | None:
+        """Delete the index files of a log's end if they alone make it corrupt; see `_end_lsn`."""
+        disk, names = self._disk, self._disk.listdir(directory)
+        last_base = max((layout.segment_base(name) or 0 for name in names), default=0)
+        bases = (base for base in map(layout.sidecar_base, names) if base is not None)
+        paths = [layout.sidecar_path(directory, base) for base in bases if base >= last_base]
+        for path in paths:
+            disk.rename(path, path + layout.TEMPORARY_SUFFIX)
+        end_lsn = self._end_lsn(directory)
+        for path in paths:
+            if end_lsn is None:
+                disk.rename(path + layout.TEMPORARY_SUFFIX, path)
+            else:
+                disk.unlink(path + layout.TEMPORARY_SUFFIX)
+        disk.fsync_dir(directory)
+        return end_lsn
 
     def _unaccounted(self, names: Collection[str]) -> list[str]:
         """Return those logs with a missing segment whose topic is not known to be deleted."""

@@ -185,6 +185,12 @@ def read_marks(disk: Disk, path: str, log_id: bytes = NODE) -> dict[int, int]:
     return {key[1]: value for _, key, value in cells if key is not None and key[0] == log_id}
 
 
+def synced_logs(disk: Disk, path: str) -> set[bytes]:
+    """Return the ids of the logs that were ever synced, without creating or changing the file."""
+    cells = _decode(disk.read_file(path) if disk.exists(path) else b"")
+    return {key[0] for _, key, value in cells if key and key[1] == Mark.SYNCED_LSN and value}
+
+
 def _decode(data: bytes) -> Iterator[tuple[int, tuple[bytes, int] | None, int]]:
     """Yield each cell's position, key and value. The key of an invalid cell is None."""
     for position in range(0, len(data) - _CELL_BYTES + 1, _CELL_BYTES):
