@@ -203,7 +203,10 @@ class Recorded:
             ) as inner:
                 self.recorder.returned(joining, "ok")
                 joined = True
-                yield RecordedSubscription(self, inner, topic, group, name)
+                try:
+                    yield RecordedSubscription(self, inner, topic, group, name)
+                finally:
+                    self.recorder.saw("leaving", place, name)
         except BaseException as error:
             if not joined:
                 self.recorder.returned(joining, outcome_of(error), error=text_of(error))

@@ -207,8 +207,8 @@ def disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
         (observation.t_ns, observation.wall_ms)
         for observation in case.tables.observations
         if observation.f in {"crash", "stop", "start", "serving", "fault"}
-        or (observation.f == "left" and place.items() <= observation.seen.items())
     ]
+    times += _departures(case, place)
     times += [
         (one.call.t_ns, min(one.wall_ret, case.tables.end_wall_ms))
         for f in ("join", "reset_group")
@@ -224,6 +224,17 @@ def disturbances(case: Case, log: int, group: int) -> list[tuple[int, int]]:
             if one.args["change"] and place.items() <= one.args.items()
         ]
     return times + _new_leaders(case, log)
+
+
+def _departures(case: Case, place: dict[str, str]) -> list[tuple[int, int]]:
+    """Return when each member began and finished leaving. Its events move at some time between."""
+    began_t, times = dict[str, int](), []
+    for one in case.tables.observations:
+        if one.f == "leaving" and place.items() <= one.seen.items():
+            began_t[one.proc] = one.t_ns
+        elif one.f == "left" and place.items() <= one.seen.items():
+            times.append((began_t.pop(one.proc, one.t_ns), one.wall_ms))
+    return times
 
 
 def _new_leaders(case: Case, log: int) -> list[tuple[int, int]]:
