@@ -7,7 +7,7 @@ one turn. Unlike in a keyed group, several events of a key can be leased at once
 from __future__ import annotations
 
 import struct
-from collections import OrderedDict, deque
+from collections import OrderedDict
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
@@ -55,7 +55,8 @@ class FairQueue(LookAheadQueue):
         self._retries.on_due = self._list_retries
         # Events that had their turn, but were put back unhandled. They go first: in the order of
         # their turns if they were never sent, and else in position order, which is that of each key.
-        self._unhandled: deque[Run] = deque()
+        # The next is last: an empty list is far smaller than an empty deque.
+        self._unhandled: list[Run] = []
         self._must_sort = False
 
     def keys_wanted(self, first: int, end: int) -> Run | None:
@@ -166,14 +167,14 @@ class FairQueue(LookAheadQueue):
         Drop the entries that precede them.
         """
         if self._must_sort:
-            self._unhandled, self._must_sort = deque(sorted(self._unhandled)), False
+            self._unhandled, self._must_sort = sorted(self._unhandled, reverse=True), False
         while self._unhandled and not retries_only:
-            start, stop = self._unhandled[0]
+            start, stop = self._unhandled[-1]
             if self._retries and self._retries.due(start) is not None:
                 return None, (start, start + 1)
             if (gap := self._ahead.next_gap(start, stop)) is not None:
                 return None, gap
-            self._unhandled.popleft()
+            self._unhandled.pop()
         turns = self._retry_turns if retries_only else self._turns
         while turns:
             key = next(iter(turns))
@@ -220,6 +221,6 @@ class FairQueue(LookAheadQueue):
         start, stop, lease = piece
         self._must_sort = True
         if lease.attempt == 1:
-            self._unhandled.appendleft((start, stop))
+            self._unhandled.append((start, stop))
         elif self._retries.has_due(stop, now_ms):
-            self._unhandled.extendleft((at, at + 1) for at in reversed(range(start, stop)))
+            self._unhandled.extend((at, at + 1) for at in reversed(range(start, stop)))
