@@ -22,7 +22,8 @@ PARTITIONS = 16
 async def strict_topic(nodes: Cluster, name: str, leader: Node) -> tuple[bytes, Node]:
     """Create a topic that needs both replicas; return a key led by `leader`, and its follower."""
     info = await nodes.topic(name, partitions=PARTITIONS, replication=2, min_insync=2)
-    index = info.leaders.index(leader.name)
+    # The last one, which an ordered group's second member takes over.
+    index = max(p for p, name in enumerate(info.leaders) if name == leader.name)
     keys = (b"%d" % n for n in range(1000))
     key = next(key for key in keys if partition_for(key, b"", PARTITIONS) == index)
     [other] = {*info.replicas[index]} - {leader.name}
