@@ -91,12 +91,15 @@ class Broker:
 
     async def run(self, task_status: trio.TaskStatus[None]) -> None:
         """Serve this node's partitions until stopped; signal startup once they are open."""
-        async with trio.open_nursery() as nursery:
-            self._nursery = nursery
-            await nursery.start(self._partition_manager.run)
-            nursery.start_soon(self._dead_letters.run)
-            nursery.start_soon(self.relay.run)
-            task_status.started()
+        try:
+            async with trio.open_nursery() as nursery:
+                self._nursery = nursery
+                await nursery.start(self._partition_manager.run)
+                nursery.start_soon(self._dead_letters.run)
+                nursery.start_soon(self.relay.run)
+                task_status.started()
+        finally:
+            self._nursery = None  # After a failure, requests of peers can still arrive.
 
     def stop(self) -> None:
         """Begin a graceful stop. Each partition first finishes the requests that it has queued."""
