@@ -68,6 +68,8 @@ _CATCH_UP_PASSES: Final = 8
 _SUBMIT_TIMEOUT_S: Final = 10.0
 #: Timeout of one request to the Raft leader.
 _ATTEMPT_S: Final = 3.0
+#: How long a leadership transfer waits for its target to catch up. Less than `_ATTEMPT_S`.
+_CATCH_UP_S: Final = 2.0
 #: The longest wait for another node to apply a change.
 _PROPAGATE_S: Final = 1.0
 _RETRY_MIN_S: Final = 0.02
@@ -560,10 +562,15 @@ class Metadata:
 
     async def _serve_transfer(self, _peer: str, body: bytes) -> bytes:
         await trio.lowlevel.checkpoint()
+        to = body.decode(errors="replace")
+        # Under steady writes, the target has every entry only for moments between them.
+        with trio.move_on_after(_CATCH_UP_S):
+            while not self._stopped and self._replica.behind(to):
+                await self._ticked.wait()
         if self._stopped:  # the caller will see the leader change
             return b""
         try:
-            self._replica.transfer(body.decode(errors="replace"))
+            self._replica.transfer(to)
         except RefusedError as error:
             logger.info("cannot transfer the Raft leadership: %s", error)
         self._wake.set()
