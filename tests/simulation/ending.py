@@ -107,7 +107,11 @@ class Ending:
     async def stop(self) -> None:
         """Stop a standalone node cleanly, or kill a whole cluster once its replicas catch up."""
         if self._world.is_cluster:
-            await self._wait_for_replicas()
+            async with trio.open_nursery() as nursery:
+                # A bad sector stops its node only when that block is written, which may be now.
+                nursery.start_soon(self._nemesis.supervise)
+                await self._wait_for_replicas()
+                nursery.cancel_scope.cancel()
             await self._nemesis.kill_all()
         else:
             await self._nemesis.stop()

@@ -133,7 +133,8 @@ class Supervisor:
             except _DISK_ERRORS as error:
                 self._check_exit([error])
                 self._world.trace.say("did not start:", repr(error))
-                await self.lose_power()
+                # A periodic fsync may not have covered what the previous process acknowledged.
+                await (self.kill if self._world.syncs_later else self.lose_power)()
                 await trio.sleep(1)
             else:
                 self._look()
