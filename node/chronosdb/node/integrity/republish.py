@@ -11,7 +11,6 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from chronosdb.wal import MemoryKV
 from chronosdb.client import Client
 from chronosdb.client.meta import decode_meta
 from chronosdb.node.partition.stored import records
