@@ -36,8 +36,13 @@ def test_a_cluster_run_has_no_violations(seed: int) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize(
     "seed",
-    [92, 6300014, 47008],
-    ids=["unreadable replica in the quorum", "truncated and reassigned", "one of two replicas"],
+    [92, 6300014, 47008, 47166],
+    ids=[
+        "unreadable replica in the quorum",
+        "truncated and reassigned",
+        "one of two replicas",
+        "a bad sector is written after healing",
+    ],
 )
 def test_a_bad_disk_causes_no_outage_or_false_alert(seed):
     assert run(seed, trouble_s=4, nodes=3).violations == ()

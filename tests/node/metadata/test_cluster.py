@@ -189,6 +189,19 @@ async def test_leadership_can_be_transferred(autojump_clock: MockClock) -> None:
         assert cluster.leaders() == [successor]
 
 
+async def test_a_transfer_waits_for_its_target_to_catch_up(autojump_clock: MockClock) -> None:
+    async with world(autojump_clock, "a", "b", "c") as cluster:
+        leader = await cluster.leader()
+        successor = next(m for m in cluster.running if m is not leader)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leader.metadata.submit, CreateTopic("t", 1))
+            while not leader.metadata._replica.behind(successor.name):
+                await trio.lowlevel.checkpoint()
+            began_s = trio.current_time()
+            await leader.metadata.transfer(successor.name)
+        assert trio.current_time() - began_s < 1
+
+
 async def test_a_leader_that_has_stopped_ignores_a_transfer(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()
