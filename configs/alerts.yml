@@ -94,6 +94,13 @@ groups:
           severity: warning
         annotations:
           summary: "A node keeps failing, so its partitions stay with others. Run `chronos cluster status` for details."
+      - alert: ChronosDBNodeLate
+        expr: max without (instance, worker) (chronosdb_problem{kind="node_late"}) > 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node keeps delaying events. If it is busy, add workers or nodes; if not, check disks. Run `chronos cluster status` for details."
       - alert: ChronosDBUnderReplicated
         expr: max without (instance, worker) (chronosdb_problem{kind="under_replicated"}) > 0
         for: 5m

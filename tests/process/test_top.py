@@ -33,4 +33,5 @@ async def test_top_and_status_report_the_node_state(start_node: StartNode) -> No
     assert topic["late_p99_ms"] is None
     facts = json.loads(status.out)
     assert (facts["topics"], facts["partitions"], facts["node_id"]) == (1, 1, frame["node_id"])
+    assert 0 <= facts["busy"] < 1
     assert f"version       {facts['version']}\n" in words.out

@@ -27,6 +27,11 @@ class ProblemKind(Enum):
     NODE_DOWN = "warning", "5m", "A node is unreachable or fenced."
     DISK_SLOW = "warning", "1m", "A node's disk is far slower than those of its peers."
     NODE_UNSTEADY = "warning", "1m", "A node keeps failing, so its partitions stay with others."
+    NODE_LATE = (
+        "warning",
+        "5m",
+        "A node keeps delaying events. If it is busy, add workers or nodes; if not, check disks.",
+    )
     UNDER_REPLICATED = "warning", "5m", "A partition has fewer in-sync replicas than configured."
     SINGLE_REPLICA = "warning", "15m", "A topic has one replica in a cluster of several nodes."
     LOG_PINNED = "warning", "15m", "A consumer group keeps a log from shrinking to its retention."

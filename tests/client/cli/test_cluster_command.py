@@ -40,6 +40,7 @@ def node(name: str, **facts: Any) -> NodeState:
         "version": "0.1",
         "led": 2,
         "copies": 6,
+        "busy": 0.42 if facts.get("reached", True) else None,
     }
     return NodeState(name, **usual | facts)
 
@@ -143,10 +144,10 @@ def test_status_of_a_healthy_cluster(chronos: Callable[..., int], capsys: Captur
         "metadata      led by n2; voters n1, n2, n3",
         "partitions    6: all led, all in sync",
         "",
-        "node\tstate\theartbeat\tclock\tleads\treplicas\track\tclients\tpeers",
-        "n1\talive, voter\t120ms ago\t+3ms\t2\t6\t\tn1:9000\tn1:9001",
-        "n2\talive, Raft leader\t120ms ago\t+3ms\t2\t6\t\tn2:9000\tn2:9001",
-        "n3\talive, voter\t120ms ago\t+3ms\t2\t6\t\tn3:9000\tn3:9001",
+        "node\tstate\theartbeat\tclock\tleads\treplicas\tbusy\track\tclients\tpeers",
+        "n1\talive, voter\t120ms ago\t+3ms\t2\t6\t42%\t\tn1:9000\tn1:9001",
+        "n2\talive, Raft leader\t120ms ago\t+3ms\t2\t6\t42%\t\tn2:9000\tn2:9001",
+        "n3\talive, voter\t120ms ago\t+3ms\t2\t6\t42%\t\tn3:9000\tn3:9001",
     ]
 
 
@@ -160,7 +161,7 @@ def test_status_of_a_degraded_cluster(
     assert lines[2] == (
         "partitions    1,200: 1 without a leader, 4 with too few replicas in sync, 2 on the move"
     )
-    assert lines[6] == "n2\tfenced, unreachable, voter\t\t\t0\t6\t\tn2:9000\tn2:9001"
+    assert lines[6] == "n2\tfenced, unreachable, voter\t\t\t0\t6\t-\t\tn2:9000\tn2:9001"
     assert lines[9:] == [
         "0\tn1\t3\tn1, n2",
         "1\tnone\t4\tn1 (not in sync), n2 (not in sync, leaving, 2.0 KiB behind), n3",

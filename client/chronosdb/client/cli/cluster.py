@@ -31,6 +31,7 @@ from chronosdb.client.cli.upgrade import upgrade
 from chronosdb.client.cli.values import (
     format_age,
     format_bytes,
+    format_share,
     format_time,
     parsed_by,
     struct_json,
@@ -324,6 +325,7 @@ def _show_standalone(app: App, node: NodeStats, state: ClusterState) -> None:
             "up",
             f"{format_age(node.now_ms - node.started_ms)}, since {format_time(node.started_ms)}",
         ),
+        ("busy", format_share(node.busy)),
         ("clients", node.connections),
         ("topics", len(node.topics)),
         ("partitions", partitions(node)),

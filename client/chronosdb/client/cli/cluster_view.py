@@ -8,7 +8,7 @@ from typing import Any
 from chronosdb.client.cli.context import App
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import counted
-from chronosdb.client.cli.values import format_age, format_bytes, struct_json
+from chronosdb.client.cli.values import format_age, format_bytes, format_share, struct_json
 from chronosdb.wire.messages import ClusterState, CopyState, NodeState, PartitionState
 
 
@@ -34,6 +34,7 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
         "clock",
         "leads",
         "replicas",
+        "busy",
         "rack",
         "clients",
         "peers",
@@ -116,6 +117,7 @@ def _node(node: NodeState, leader: str) -> tuple[object, ...]:
         "" if node.ahead_ms is None else f"{node.ahead_ms:+d}ms",
         node.led,
         node.copies,
+        format_share(node.busy),
         node.rack,
         node.address,
         node.peer_address,

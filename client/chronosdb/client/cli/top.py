@@ -13,7 +13,7 @@ from chronosdb.client import Client, NodeStats
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.live import screen
 from chronosdb.client.cli.trend import TopicTrend, Trend, bars
-from chronosdb.client.cli.values import Seconds, format_age, format_bytes, struct_json
+from chronosdb.client.cli.values import Seconds, format_age, format_bytes, format_share, struct_json
 from chronosdb.wire.errors import ChronosError
 
 #: Each bar covers three minutes.
@@ -113,8 +113,8 @@ def _busiest_first(topic: TopicTrend) -> tuple[float, str]:
 def _title(node: NodeStats) -> str:
     return (
         f"{node.node_id}  version {node.version}  up {format_age(node.now_ms - node.started_ms)}"
-        f"  clients {node.connections}  logs {format_bytes(node.log_bytes)}"
-        f"  disk free {format_bytes(node.free_bytes)}"
+        f"  busy {format_share(node.busy)}  clients {node.connections}"
+        f"  logs {format_bytes(node.log_bytes)}  disk free {format_bytes(node.free_bytes)}"
     )
 
 

@@ -69,6 +69,11 @@ def format_age(ms: int) -> str:
     return f"{minutes // (24 * 60)}d {minutes // 60 % 24}h"
 
 
+def format_share(share: float | None) -> str:
+    """Format a share as a whole percentage, or as "-" if it is unknown."""
+    return "-" if share is None else f"{share:.0%}"
+
+
 def struct_json(value: Any) -> dict[str, Any]:
     """Convert a msgspec struct to a dict of its fields."""
     return {name: getattr(value, name) for name in value.__struct_fields__}

@@ -37,6 +37,8 @@ class NodeState(Struct, frozen=True, array_like=True):
     #: The free space on its data volume, and the size of its logs; None if unknown.
     free_bytes: int | None = None
     log_bytes: int | None = None
+    #: The share of the last ten seconds in which its event loop was busy; None if unknown.
+    busy: float | None = None
 
 
 class CopyState(Struct, frozen=True, array_like=True):

@@ -51,6 +51,8 @@ class NodeStats(Struct, frozen=True, array_like=True):
     free_bytes: int
     lateness_bounds_ms: list[int]
     topics: list[TopicStats]
+    #: The share of the last ten seconds in which the event loop was busy; None if unknown.
+    busy: float | None = None
 
 
 class StatsReply(Answer, frozen=True, array_like=True, tag=71):

@@ -56,12 +56,14 @@ from chronosdb.node.groups.steering import Steering
 from chronosdb.node.groups.stories import Stories
 from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
+from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.loop_lag import LoopLag
+from chronosdb.node.monitoring.loop_load import LoopLoad
 from chronosdb.node.monitoring.metric import Metric, budget_metrics
 from chronosdb.node.monitoring.prometheus import PrometheusExporter
 from chronosdb.node.monitoring.stats import NodeDetails, Stats
@@ -215,22 +217,21 @@ class Node:
         server = self._server(
             identity, "" if mode.fanout.standalone else address, opener.loop.senders
         )
-        backend = self._backend(identity, mode, broker, server)
+        load = LoopLoad(opener.loop.senders, opener.loop.lateness)
+        backend = self._backend(identity, mode, broker, server, load)
         self.service = self._health.service = Service(backend, self._authenticator(mode, backend))
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
         scrubber = self._scrubber(mode, overview)
-        overview.add_check(partial(look_ahead_problems, broker))
-        if (files := self._tls.files) is not None:
-            overview.add_check(
-                partial(certificate_problems, files, self._env.clock, identity.node_id)
-            )
+        self._add_checks(overview, identity, broker, load)
         upkeep = self._partition_upkeep(mode, backend, opener, server)
         async with trio.open_nursery() as nursery:
             for task in (self.service.run, *upkeep, backend.coordinator.run):
                 nursery.start_soon(task)
             nursery.start_soon(self._run_history, mode, backend)
+            if self._env.clock.is_real:
+                nursery.start_soon(load.run)
             if config.http is not None:
-                nursery.start_soon(self._run_metrics, mode, broker, server, overview, scrubber)
+                nursery.start_soon(self._run_metrics, mode, backend, server, scrubber, load)
             drained = trio.Event()
             await mode.register_incarnation(address)
             await nursery.start(_run_broker, broker, drained)
@@ -262,6 +263,17 @@ class Node:
                     "graceful shutdown timed out; acknowledged writes are safe in the log"
                 )
             nursery.cancel_scope.cancel()
+
+    def _add_checks(
+        self, overview: Overview, identity: Identity, broker: Broker, load: LoopLoad
+    ) -> None:
+        overview.busy = load.busy
+        overview.add_check(partial(late_node, load.lateness, load.busy))
+        overview.add_check(partial(look_ahead_problems, broker))
+        if (files := self._tls.files) is not None:
+            overview.add_check(
+                partial(certificate_problems, files, self._env.clock, identity.node_id)
+            )
 
     def _report_ready(self, identity: Identity, mode: NodeMode) -> None:
         def disk_fault() -> str:
@@ -308,7 +320,7 @@ class Node:
             scope.cancel()
 
     async def _run_metrics(
-        self, mode: NodeMode, broker: Broker, server: Server, overview: Overview, scrubber: Scrubber
+        self, mode: NodeMode, backend: Backend, server: Server, scrubber: Scrubber, load: LoopLoad
     ) -> None:
         """Enable `/metrics` and measure event loop lag until cancelled."""
 
@@ -322,13 +334,14 @@ class Node:
                 *self._kafka.metrics(),
                 *budget_metrics(self._input, self._output),
                 *(self.service.metrics() if self.service else ()),
-                problem_metric(await overview.problems()),
+                *load.metrics(),
+                problem_metric(await backend.admin.overview.problems()),
             ]
 
         loop_lag = LoopLag()
         self._health.metrics = PrometheusExporter(
             self._env,
-            broker,
+            backend.broker,
             version=version("chronosdb"),
             traffic=server.traffic,
             loop_lag=loop_lag,
@@ -357,7 +370,7 @@ class Node:
         return scrubber
 
     def _backend(
-        self, identity: Identity, mode: NodeMode, broker: Broker, server: Server
+        self, identity: Identity, mode: NodeMode, broker: Broker, server: Server, load: LoopLoad
     ) -> Backend:
         env, metadata, fanout = self._env, mode.metadata, mode.fanout
         consumers = Consumers(broker, mode.owners)
@@ -392,7 +405,7 @@ class Node:
             Puller(broker, metadata, fanout, env.random, self._output),
             PullServer(broker, consumers, fanout),
             schedules,
-            Stats(env, broker, details, server.traffic),
+            Stats(env, broker, details, server.traffic, load.busy),
             Timelines(broker, metadata, fanout, env.clock.now_ms),
             Histories(broker, metadata, fanout, env.clock.now_ms),
             admin,

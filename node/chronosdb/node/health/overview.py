@@ -74,6 +74,8 @@ class Overview:
         #: On one machine a single replica is no problem: a second would share its disk.
         self._one_machine = one_machine
         self._checks: list[Check] = []
+        #: Returns the busy share of this node's event loop, if it is known.
+        self.busy: Callable[[], float | None] = lambda: None
         # Read at the start: an upgrade may replace the files under a running node.
         self._version = _version("chronosdb")
         self._calendar = f"tzdata {TZDATA_RELEASE}, cronsim {_version('cronsim')}"
@@ -172,6 +174,7 @@ class Overview:
             unserved=() if readings.unserved is None else tuple(await readings.unserved()),
             calendar=self._calendar,
             disk_bytes=readings.disk_bytes(),
+            busy=self.busy(),
         )
 
 
@@ -194,6 +197,7 @@ def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int)
         calendar="" if reading is None else reading.calendar,
         free_bytes=free_bytes,
         log_bytes=log_bytes,
+        busy=None if reading is None else reading.busy,
     )
 
 

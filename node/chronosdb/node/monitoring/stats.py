@@ -36,12 +36,18 @@ class Stats:
     """Collects a node's statistics on request."""
 
     def __init__(
-        self, env: Environment, broker: Broker, details: NodeDetails, traffic: Callable[[], Traffic]
+        self,
+        env: Environment,
+        broker: Broker,
+        details: NodeDetails,
+        traffic: Callable[[], Traffic],
+        busy: Callable[[], float | None],
     ) -> None:
         self._env = env
         self._broker = broker
         self._details = details
         self._traffic = traffic
+        self._busy = busy
 
     async def read(self) -> NodeStats:
         """Return the current statistics of the node and its topics."""
@@ -67,6 +73,7 @@ class Stats:
             free_bytes=free_bytes,
             lateness_bounds_ms=list(LATENESS_MS),
             topics=sorted(topics, key=lambda topic: topic.name),
+            busy=self._busy(),
         )
 
 

@@ -180,6 +180,7 @@ class NodeReading(Message, frozen=True, array_like=True, tag=221):
     calendar: str = ""
     #: The free space on the data volume, and the size of the node's logs.
     disk_bytes: tuple[int, int] | None = None
+    busy: float | None = None
 
 
 class RetryLetters(m.Call[m.DeadLettersRetried], frozen=True, array_like=True, tag=230):

@@ -50,6 +50,11 @@ class Clock:
         #: Wall time minus monotonic time when `watch` began.
         self._first_offset_ns: int | None = None
 
+    @property
+    def is_real(self) -> bool:
+        """Whether time passes while the node works, which it does not under virtual time."""
+        return self._alarm is not None
+
     def now_ms(self) -> int:
         """Return the Unix time in milliseconds, rounded down so that no event fires early."""
         return self._wall_ns() // 1_000_000

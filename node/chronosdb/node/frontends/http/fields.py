@@ -204,6 +204,7 @@ _CLUSTER: Final = {
     "ahead_ms": "How far the node's clock is ahead of the controller's; null if unknown.",
     "answered_by": "The node that responded.",
     "behind": "The number of under-replicated partitions.",
+    "busy": "The share of the last 10 s in which the event loop was busy, 0 to 1; null if unknown.",
     "calendar": "The releases of tzdata and cronsim that the node uses; empty if unknown.",
     "cluster_id": "The cluster's id.",
     "ClusterState.leader": "The Raft leader; empty if unknown.",

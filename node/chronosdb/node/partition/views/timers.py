@@ -57,6 +57,11 @@ class Timers(View):
         self._slices = Slices(store)
         #: During an audit: the offsets whose timer has not been seen yet.
         self._unconfirmed = PendingSet()
+        #: When `expire` last left no due timer behind, or the leader began. A timer that is due
+        #: by then was overdue when it arrived.
+        self.caught_up_ms = now_ms
+        #: Since when the timers of the last `expire` have waited, unless all arrived overdue.
+        self.waiting_since_ms = now_ms
         self._empty()
 
     def _empty(self) -> None:
@@ -198,8 +203,9 @@ class Timers(View):
         """Take at most `limit` timers due at `now_ms` out of the wheel; the caller fires them."""
         assert not self._incoming
         self._keep_share(now_ms)
+        self.waiting_since_ms = now_ms
         if (wakeup_ms := self.next_wakeup_ms()) is None or wakeup_ms > now_ms:
-            self._taken_ms = None
+            self._taken_ms, self.caught_up_ms = None, now_ms
             return NOTHING
         due = Due(*self.wheel.expire(now_ms, limit))
         if self._horizon_ms is not None:
@@ -208,9 +214,14 @@ class Timers(View):
                 self._load_at_once(taken)
                 taken.append(Due(*self.wheel.expire(now_ms, left)))
             due = joined(taken)
-        if len(due.offsets):
+        before_ms, count = self.caught_up_ms, len(due.offsets)
+        if count < limit:
+            self.caught_up_ms = now_ms
+        if count:
             due = self._valid(due)
-        self._taken_ms = due.due_ms.item(0) if len(due.offsets) else None
+        self._taken_ms = first_ms = due.due_ms.item(0) if len(due.offsets) else None
+        if first_ms is not None and due.due_ms.item(-1) > before_ms:
+            self.waiting_since_ms = max(first_ms, before_ms)
         return due
 
     def put_back(self, due: Due) -> None:

@@ -19,6 +19,7 @@ import trio
 
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.partition.writing.lateness import Lateness
 from chronosdb.node.runtime.agenda import Agenda, Work
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
@@ -46,6 +47,8 @@ class CommitLoop:
         self.senders = Agenda(env.clock)
         #: Held for a checkpoint that nothing waits for, so that many never compete with the turns.
         self.checkpointing = trio.Lock()
+        #: When firings or deliveries waited too long for their turns and commits.
+        self.lateness = Lateness()
         self._disk = DiskMonitor("the journal", counters)
         self._journal: Journal | None = None
         self._is_allowed: Callable[[], bool] = lambda: False

@@ -27,6 +27,7 @@ from chronosdb.node.partition.writing.coalescing import gather_singles
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deciding import READ_ERRORS, READS_MAX, Decisions, WriteGroup
+from chronosdb.node.partition.writing.lateness import LATE_MS
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.loader import Loader
 from chronosdb.node.partition.writing.log_writer import LogWriter
@@ -320,6 +321,7 @@ class Committer:
             await self._checkpointer.save()
 
     async def _run_jobs(self) -> None:
+        self._state.timers.caught_up_ms = self._env.clock.now_ms()
         self._rest(IDLE)
         while self._cycle.phase not in AT_REST or not self._is_over:
             await self._wake.wait()
@@ -630,6 +632,9 @@ class Committer:
         self.end_offset = self._log.next_offset
         if len(group.fired.offsets):
             self.end_position = self._log.next_position
+            waited_ms = self._env.clock.now_ms() - self._state.timers.waiting_since_ms
+            if waited_ms >= LATE_MS + self._options.tick_ms:
+                self._loop.lateness.add(waited_ms)
             self.on_fired()
         for listener in self.listeners:
             listener()

@@ -24,6 +24,8 @@ import {
 /** The kinds of problem that a failed node causes in every topic. */
 const REPLICA_PROBLEMS = ["no_leader", "under_replicated"];
 const NAMES_MAX = 12;
+/** From this busy share on, a node has little time to spare. */
+const BUSY_HIGH = 0.8;
 
 export async function cluster(params) {
   const [state, { topics }] = await Promise.all([get("/cluster"), get("/topics")]);
@@ -60,6 +62,7 @@ export async function cluster(params) {
           (node) => (node.silent_ms === null ? muted("–") : `${duration(node.silent_ms)} ago`),
           "number",
         ],
+        ["Busy", busy, "number"],
         ["Logs", (node) => bytes(node.log_bytes), "number"],
         ["Free disk", (node) => bytes(node.free_bytes), "number"],
         counts("Leads", "led"),
@@ -92,6 +95,12 @@ function sameKind(problems) {
     .map(({ topic }, i) => [i > 0 && ", ", link(topic, "cluster", { topic })]);
   const rest = problems.length > NAMES_MAX && ` and ${number(problems.length - NAMES_MAX)} more`;
   return notice([title, links, rest], toneOf(first));
+}
+
+function busy({ busy: share }) {
+  if (share === null) return muted("–");
+  const text = `${Math.round(100 * share)}%`;
+  return share < BUSY_HIGH ? text : badge(text, "warn");
 }
 
 function nodeState({ state, reached }) {

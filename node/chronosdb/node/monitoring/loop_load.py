@@ -1,0 +1,93 @@
+"""Measures how busy the event loop is, and how long deliveries wait for their turn in it."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+from typing import Final
+
+import trio
+from typing_extensions import override
+
+from chronosdb.node.monitoring.metric import Metric, single_metric
+from chronosdb.node.partition.writing.lateness import LATE_MS, Lateness
+from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.signal import Signal
+
+_SAMPLE_S: Final = 1.0
+#: `LoopLoad.busy` covers this many intervals between samples.
+_INTERVALS: Final = 10
+
+
+class _Waits(trio.abc.Instrument):
+    """Sums the time that the event loop waits for work. With work ready, its timeout is 0."""
+
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
+        self._began_s = 0.0
+        self.total_s = 0.0
+
+    @override
+    def before_io_wait(self, timeout: float) -> None:
+        if timeout:
+            self._began_s = self._now_s()
+
+    @override
+    def after_io_wait(self, timeout: float) -> None:
+        if timeout:
+            self.total_s += self._now_s() - self._began_s
+
+
+class LoopLoad:
+    """The time in which the event loop is not waiting for work.
+
+    Unlike CPU time, it includes the loop's waits for a CPU, for the GIL and for a brief fsync.
+    """
+
+    def __init__(self, senders: Agenda, lateness: Lateness) -> None:
+        self._senders = senders
+        self.lateness = lateness
+        #: The seconds since `run` began, and the busy ones among them.
+        self._samples = deque([(0.0, 0.0)], maxlen=_INTERVALS + 1)
+
+    def busy(self) -> float | None:
+        """Return the busy share of about the last ten seconds, or None before the first sample."""
+        (first_s, before_s), (last_s, busy_s) = self._samples[0], self._samples[-1]
+        return round((busy_s - before_s) / (last_s - first_s), 3) if last_s else None
+
+    def metrics(self) -> list[Metric]:
+        """Describe the load of the event loop, and the node's lateness."""
+        share = "Share of the last 10 s in which the event loop was not waiting for work."
+        busy = "Time in which the event loop was not waiting for work."
+        late = f"Seconds in which the node itself delayed events by more than {LATE_MS} ms."
+        return [
+            single_metric("event_loop_busy_ratio", share, self.busy() or 0.0),
+            single_metric("event_loop_busy_seconds", busy, self._samples[-1][1], counts=True),
+            single_metric("late_seconds", late, self.lateness.total_s, counts=True),
+        ]
+
+    async def run(self) -> None:
+        """Take a sample every second until cancelled. This needs a real clock."""
+        waits = _Waits(trio.lowlevel.current_clock().current_time)
+        began_s = trio.current_time()
+        trio.lowlevel.add_instrument(waits)
+        try:
+            while True:
+                await trio.sleep(_SAMPLE_S)
+                elapsed_s = trio.current_time() - began_s
+                self._samples.append((elapsed_s, elapsed_s - waits.total_s))
+                await self._time_a_turn()
+        finally:
+            trio.lowlevel.remove_instrument(waits)
+
+    async def _time_a_turn(self) -> None:
+        """Queue up with the deliveries, which can be late although their events fired in time."""
+        queued_s, called = trio.current_time(), Signal()
+
+        def note() -> None:
+            if (delay_ms := round((trio.current_time() - queued_s) * 1000)) > LATE_MS:
+                self.lateness.add(delay_ms)
+            called.set()
+
+        self._senders.soon(note)
+        await called.wait()
