@@ -206,6 +206,55 @@ def test_from_a_failure_to_its_traceback_then_pause_retry_and_resume(page, site)
     see(page, "The group has handled it")
 
 
+@pytest.mark.soak
+def test_the_list_tells_failing_groups_from_a_healthy_one(page, site):
+    db = site.db
+    db.create_topic("mixed")
+    fail_events(db, "mixed", ["a", "b", "c"])
+    with db.consume("mixed", group="flaky") as flaky, db.consume("mixed", group="well") as well:
+        for event in [flaky.receive(30) for _ in range(3)][1:]:
+            event.nack("1h")
+        for _ in range(3):
+            well.receive(30).ack()
+        log_in(page, "groups?topic=mixed")
+        # The status, and then the members and the running, retrying and dead events.
+        for row in (
+            r"flaky.* retrying 1 1 2 0",
+            r"g .* dead letters 0 0 0 3",
+            r"well.* active 1 0 0 0",
+        ):
+            page.get_by_role("row", name=re.compile(f"^{row}")).wait_for()
+    page.get_by_role("link", name="3", exact=True).click()
+    see(page, "Newest first of g")
+
+
+def test_the_timeline_and_a_story_show_a_paused_group(page, site):
+    site.db.create_topic("held")
+    site.db.create_group("held", "g")
+    site.db.pause_group("held", "g")
+    site.db.publish("held", "", message_id="h")
+    log_in(page, "event?topic=held&id=h")
+    see(page, "No handler has started it yet. It waits until the group is resumed.")
+    page.goto("#/timeline?topic=held")
+    page.get_by_role("link", name="g of held").click()
+    see(page, "No reason was given")
+
+
+@pytest.mark.soak
+def test_dead_counts_are_requested_once_without_the_grant(page, site):
+    site.db.create_topic("secret")
+    fail_events(site.db, "secret", ["a"])
+    tallies = []
+    page.on("request", lambda sent: sent.url.endswith("/causes") and tallies.append(sent.url))
+    grants = ["describe:secret", "describe:secret.dlq"]
+    with page.expect_response("**/causes"):
+        log_in(page, "groups?topic=secret", site.db.auth.create_user("bob", grants).token)
+    page.get_by_role("row", name=re.compile(r"^g .* idle 0 0 0 \u2013")).wait_for()
+    with page.expect_response("**/groups"):
+        page.keyboard.press("r")
+    assert len(tallies) == 1
+
+
 def test_markup_stays_text(page, site):
     site.db.create_topic("markup")
     fail_events(site.db, "markup", [MARKUP])
@@ -496,6 +545,22 @@ def test_a_webhooks_life_and_its_secret_shown_once(page, site, endpoint):
 
 
 @pytest.mark.soak
+def test_a_webhooks_own_headers_and_secret_are_never_shown(page, site, endpoint):
+    site.db.create_topic("signed")
+    secret = "whsec_" + "c2VjcmV0" * 4
+    log_in(page, "webhooks?topic=signed")
+    fields = {"group": "w", "url": endpoint, "secret": secret}
+    submit(page, "New webhook", "Create", "Write each header once", headers="hunter2", **fields)
+    submit(page, None, "Create", "Webhook of signed", headers="x-api-key: hunter2")
+    see(page, "x-api-key")
+    page.locator("dialog").wait_for(state="detached")
+    assert not re.search(f"hunter2|{secret}", page.content())
+    submit(page, "Change", "Save", "Updated w", headers="-")
+    page.get_by_text("x-api-key").wait_for(state="detached")
+    act(page, "Delete", "Delete 1 webhook?", "No webhooks")
+
+
+@pytest.mark.soak
 def test_empty_denied_offline_and_revoked_states(page, site):
     log_in(page, "timeline", site.db.auth.create_user("ann", ["describe:few"]).token)
     see(page, "No topics yet")
@@ -536,3 +601,4 @@ def test_a_bar_leads_by_keyboard_to_its_events_on_all_nodes(page, site):
     see(page, re.compile(r"^published[\d.]+$"))
     page.keyboard.press("6")
     see(page, ": in sync")
+    page.get_by_role("cell", name=re.compile(r"^\d+%$")).first.wait_for()

@@ -78,7 +78,7 @@ class RecordingClient:
 
     async def groups(self, topic: str) -> list[GroupSummary]:
         self.note("groups", topic)
-        return [GroupSummary("billing", "shared", NOW_MS, 1, 3)]
+        return [GroupSummary("billing", "shared", NOW_MS, 1, 3, leased=1, retrying=2)]
 
     async def group(self, topic: str, name: str) -> GroupInfo:
         self.note("group", topic, name)
@@ -129,8 +129,8 @@ def test_group_list_prints_a_table(
 ) -> None:
     assert chronos("group", "list", "orders") is Exit.OK
     assert capsys.readouterr().out.splitlines() == [
-        "group\tmode\tmembers\tlag\tcreated",
-        "billing\tshared\t1\t3\t2030-03-17T17:46:40.000Z",
+        "group\tmode\tmembers\tlag\tcreated\tleased\tretrying",
+        "billing\tshared\t1\t3\t2030-03-17T17:46:40.000Z\t1\t2",
     ]
 
 

@@ -8,8 +8,9 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.groups import merge
 from chronosdb.node.peers import fanout_messages as f
-from chronosdb.raft import DeleteGroup
+from chronosdb.raft import DeleteGroup, GroupInfo
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded, Timeout
 from tests.support.cluster_consumer import assigned, attached, publish
@@ -60,6 +61,26 @@ async def names(nodes: Cluster, member: str) -> list[str]:
     one = await attached(nodes, member)
     await assigned(nodes, member)
     return [d.message_id for d in await one.drain(500)]
+
+
+async def test_the_list_sums_leased_and_retrying_events_over_the_nodes(clock: MockClock) -> None:
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await nodes.topic(partitions=PARTITIONS)
+        for partition in range(PARTITIONS):
+            await publish(nodes, partition, event(f"e{partition}"))
+        async with db.consume("t", group="g", mode="shared") as events:
+            held = [await anext(events) for _ in range(PARTITIONS)]
+            for one in held[:4]:
+                await one.nack("1h")
+            [group] = await db.groups("t")
+            assert (group.lag, group.leased, group.retrying) == (6, 2, 4)
+
+
+def test_counts_are_unknown_while_an_earlier_release_leads_a_partition() -> None:
+    earlier = f.decode_response("n1", f.encode([202, [0], [["g", [], 3]]]))
+    current = f.GroupParts([1], [f.GroupPart("g", [], 4, 1, 2)])
+    [group] = merge.summaries([GroupInfo("t", "g", "shared", {}, 0)], 2, [earlier, current])
+    assert (group.lag, group.leased, group.retrying) == (7, None, None)
 
 
 async def test_every_node_describes_the_whole_group(clock: MockClock) -> None:

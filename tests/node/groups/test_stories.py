@@ -252,3 +252,17 @@ async def test_stories_lists_and_retries_over_http(autojump_clock, start):
         await api.post(G + "/retry", 400)
         await api.get("/topics/t/story", 404, message_id="unknown")
         await api.get("/topics/t/groups/unknown/events", 404)
+
+
+@anywhere
+async def test_an_outcome_tells_whether_its_group_is_paused(clock, start):
+    async with start(clock) as db:
+        await db.publish("t", b"", message_id="a")
+        await db.create_group("t", "other")
+        async with consume(db) as events:
+            await (await anext(events)).nack(HOUR_S)
+        await db.pause_group("t", "g")
+        await trio.sleep(1)
+        story = await db.story("t", "a")
+        assert {one.group: one.paused for one in story.groups} == {"g": True, "other": False}
+        assert [one.outcome.paused async for one in db.group_events("t", "g")] == [True]

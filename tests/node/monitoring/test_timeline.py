@@ -133,9 +133,11 @@ async def test_a_user_sees_only_its_topics_and_groups(autojump_clock):
         await ann.timeline()
         async with admin.consume("t", group="mine"), admin.consume("t", group="other"):
             await admin.publish("secret", b"")
+        await admin.pause_group("t", "other")
         await trio.sleep(2.1)
         timeline = await ann.timeline()
         assert [(topic.name, topic.lag) for topic in timeline.topics] == [("t", {"mine": 0})]
+        assert timeline.topics[0].paused == []
         assert [period.published for period in timeline.activity] == [0]
         with pytest.raises(AuthError):
             await ann.timeline("secret")
@@ -154,3 +156,13 @@ async def test_any_node_counts_each_event_once_also_after_a_failover(autojump_cl
         assert (await session.timeline("wide")).topics[0].unknown > 0
         await trio.sleep(15)
         assert_shows(await session.timeline("wide"), times_ms)
+
+
+async def test_a_pause_and_a_resume_show_at_once(autojump_clock):
+    async with topic_broker(autojump_clock) as (node, client), node.library() as db:
+        for group in ("g", "other"):
+            await db.create_group("t", group)
+        for change, paused in ((db.pause_group, ["g"]), (db.resume_group, [])):
+            await change("t", "g")
+            [topic] = (await client.call(m.ReadTimeline, None)).timeline.topics
+            assert topic.paused == paused

@@ -134,8 +134,14 @@ def list_groups(app: App, topic: str) -> None:
         for summary in groups:
             app.output.json(_summary(topic, summary))
         return
-    rows = [(g.name, g.mode, g.members, g.lag, format_time(g.created_ms)) for g in groups]
-    app.output.table(("group", "mode", "members", "lag", "created"), rows)
+    rows = [
+        (
+            *(g.name, g.mode, g.members, g.lag, format_time(g.created_ms)),
+            *("-" if count is None else count for count in (g.leased, g.retrying)),
+        )
+        for g in groups
+    ]
+    app.output.table(("group", "mode", "members", "lag", "created", "leased", "retrying"), rows)
     if paused := [g.name for g in groups if g.controls.paused]:
         app.output.note(f"paused: {', '.join(paused)}")
     if groups and groups[0].unknown:
@@ -263,6 +269,8 @@ def _summary(topic: str, summary: GroupSummary) -> dict[str, Any]:
         "mode": summary.mode,
         "members": summary.members,
         "lag": summary.lag,
+        "leased": summary.leased,
+        "retrying": summary.retrying,
         "unknown": summary.unknown,
         "created_ms": summary.created_ms,
         "controls": struct_json(summary.controls),

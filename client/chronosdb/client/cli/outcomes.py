@@ -26,6 +26,8 @@ def summary(outcome: GroupOutcome) -> str:
     if outcome.letter_id is not None:
         state = "" if outcome.letter_state is None else f" ({outcome.letter_state})"
         parts.append(f"letter {outcome.letter_id}{state}")
+    if outcome.paused:
+        parts.append("the group is paused")
     return ", ".join(parts)
 
 

@@ -40,7 +40,8 @@ class GroupSummary(Struct, frozen=True, array_like=True):
     """A summary of a consumer group.
 
     `lag` counts the events that have fired but that the group has not finished with. `unknown`
-    counts the unavailable partitions, which `lag` excludes.
+    counts the unavailable partitions, which `lag` excludes. Of the lag, `leased` events are with
+    consumers and `retrying` ones wait for another attempt; both are None if a node is too old to tell.
     """
 
     name: str
@@ -50,6 +51,8 @@ class GroupSummary(Struct, frozen=True, array_like=True):
     lag: int
     unknown: int = 0
     controls: GroupControls = GroupControls()
+    leased: int | None = None
+    retrying: int | None = None
 
 
 class GroupPartition(Struct, frozen=True, array_like=True):

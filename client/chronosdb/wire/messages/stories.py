@@ -70,6 +70,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         letter_id: The id of a dead event's letter in the dead-letter topic.
         letter_state: "listed", "redriven" or "purged"; None if the letter cannot be found now.
         failures: The last ten failed attempts, oldest first.
+        paused: Whether the group is paused, so that it starts no attempt.
     """
 
     group: str
@@ -80,6 +81,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     letter_id: str | None = None
     letter_state: str | None = None
     failures: list[FailedAttempt] = field(default_factory=list)
+    paused: bool = False
 
 
 class StoryReply(Answer, frozen=True, array_like=True, tag=331):

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from msgspec import Struct
+from msgspec import Struct, field
 
 from chronosdb.wire.messages.base import Answer, Name, Request
 
@@ -25,6 +25,7 @@ class TopicTimeline(Struct, frozen=True, array_like=True):
         dead_letters: For a dead-letter topic, the letters not yet retried, redriven or purged.
         lag: The fired events that each consumer group has not finished with.
         due: The pending events in each bucket, one axis after another; empty if none is pending.
+        paused: The consumer groups that are paused.
     """
 
     name: str
@@ -35,6 +36,7 @@ class TopicTimeline(Struct, frozen=True, array_like=True):
     dead_letters: int
     lag: dict[str, int]
     due: list[int]
+    paused: list[str] = field(default_factory=list)
 
 
 class Activity(Struct, frozen=True, array_like=True):

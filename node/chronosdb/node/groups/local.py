@@ -40,16 +40,19 @@ class LocalGroups:
         Raises NotFound or Overloaded.
         """
         led = self._broker.led_partitions(topic)
-        groups = [
-            GroupPart(
-                info.group,
-                self.member_names(topic, info.group),
-                sum(progress.lag for _, progress in _progress(led, info.group)),
-            )
-            for info in self._broker.groups(topic)
-        ]
+        groups = [self._part(topic, info.group, led) for info in self._broker.groups(topic)]
         relaying = self._broker.relay.is_relaying(topic)
         return GroupParts([partition.id.partition for partition in led], groups, relaying)
+
+    def _part(self, topic: str, name: str, led: Sequence[Partition]) -> GroupPart:
+        rows = [progress for _, progress in _progress(led, name)]
+        return GroupPart(
+            name,
+            self.member_names(topic, name),
+            sum(row.lag for row in rows),
+            sum(row.leased for row in rows),
+            sum(row.retrying for row in rows),
+        )
 
     def describe(self, topic: str, name: str) -> GroupInfo:
         """Describe the local part of a group, leaving its mode and creation time empty.

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import cast
 
 from chronosdb.node.groups.controls import controls_of
-from chronosdb.node.peers.fanout_messages import GroupParts
+from chronosdb.node.peers.fanout_messages import GroupPart, GroupParts
 from chronosdb.raft import GroupInfo as GroupMetadata
 from chronosdb.wire.choices import GroupMode
 from chronosdb.wire.messages import GroupInfo, GroupMember, GroupSummary
@@ -15,26 +15,31 @@ from chronosdb.wire.messages import GroupInfo, GroupMember, GroupSummary
 def summaries(
     groups: Iterable[GroupMetadata], partitions: int, parts: Collection[GroupParts]
 ) -> list[GroupSummary]:
-    """Sum each group's members and lag over all nodes. `partitions` is the partition count."""
-    led = {index for part in parts for index in part.partitions}
-    members: dict[str, set[str]] = {}
-    lags: dict[str, int] = {}
+    """Sum each group's members and counts over all nodes. `partitions` is the partition count."""
+    unknown = partitions - len({index for part in parts for index in part.partitions})
+    by_name: dict[str, list[GroupPart]] = {}
     for part in parts:
         for one in part.groups:
-            members.setdefault(one.name, set()).update(one.members)
-            lags[one.name] = lags.get(one.name, 0) + one.lag
-    return [
-        GroupSummary(
-            info.group,
-            cast("GroupMode", info.mode),
-            info.created_ms,
-            len(members.get(info.group, ())),
-            lags.get(info.group, 0),
-            partitions - len(led),
-            controls_of(info),
-        )
-        for info in groups
-    ]
+            by_name.setdefault(one.name, []).append(one)
+    return [_summary(info, by_name.get(info.group, ()), unknown) for info in groups]
+
+
+def _summary(info: GroupMetadata, parts: Sequence[GroupPart], unknown: int) -> GroupSummary:
+    return GroupSummary(
+        info.group,
+        cast("GroupMode", info.mode),
+        info.created_ms,
+        len({member for part in parts for member in part.members}),
+        sum(part.lag for part in parts),
+        unknown,
+        controls_of(info),
+        _total([part.leased for part in parts]),
+        _total([part.retrying for part in parts]),
+    )
+
+
+def _total(counts: Sequence[int | None]) -> int | None:
+    return None if None in counts else sum(filter(None, counts))
 
 
 def consumed(parts: Iterable[GroupParts]) -> list[str]:

@@ -78,7 +78,9 @@ class Stories:
         if firing is None:
             return m.StoryReply(NO_REQUEST, event)
         stored, row, _ = await leader.events.one(found.offset)
-        modes = {info.group: info.mode for info in self._broker.groups(leader.id.topic)}
+        groups = self._broker.groups(leader.id.topic)
+        modes = {info.group: info.mode for info in groups}
+        paused = {info.group for info in groups if info.paused_ms}
         trails, holders, marks = {}, Holders(self._consumers, leader), MarkReader(leader)
         key = stored.batch.key(row)
         for n, name in enumerate(sorted(leader.state.groups)):
@@ -99,11 +101,11 @@ class Stories:
                 if modes.get(name) == KAFKA_MODE:  # It has only its committed offset.
                     is_done = leader.state.groups[name].cursor.is_settled(firing.position)
                     outcome = m.GroupOutcome(name, "acked" if is_done else "waiting")
-                told.append((replace(outcome, letter_state=letter_state), lsns[-FAILURES_KEPT:]))
+                outcome = replace(outcome, letter_state=letter_state, paused=name in paused)
+                told.append((outcome, lsns[-FAILURES_KEPT:]))
         is_withdrawn = firing.position in leader.state.outcomes.withdrawn
-        return m.StoryReply(
-            NO_REQUEST, event, *firing, is_withdrawn, await _explained(reader, told)
-        )
+        outcomes = await _explained(reader, told)
+        return m.StoryReply(NO_REQUEST, event, *firing, is_withdrawn, outcomes)
 
     async def successors(self, leader: Partition, offset: int, position: int) -> dict[str, int]:
         """Return, by group, the position of an event's last retried dead letter, if it has one."""
@@ -143,7 +145,7 @@ class Stories:
 
     async def _list(self, leader: Partition, request: m.ListGroupEvents) -> m.GroupEventsPage:
         group, empty = request.group, memoryview(b"")
-        await self._broker.lookup(partial(self._broker.group, request.topic, group))
+        info = await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = _active(leader, request)
         if not positions:
             return m.GroupEventsPage(NO_REQUEST, empty, empty, empty, empty, [], None)
@@ -162,7 +164,7 @@ class Stories:
             states = (request.state,) if request.state else ("running", "retrying")
             if outcome.state in states and leader.state.may_show(due.offsets.item(n)):
                 rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))
-                told.append((outcome, failure_lsns(own)[-1:]))
+                told.append((replace(outcome, paused=bool(info.paused_ms)), failure_lsns(own)[-1:]))
                 columns.extend((positions[n], due.offsets.item(n), page.published_at(i)))
         return m.GroupEventsPage(
             NO_REQUEST,

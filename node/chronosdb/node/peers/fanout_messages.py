@@ -61,6 +61,9 @@ class GroupPart(Struct, frozen=True, array_like=True):
     name: str
     members: list[str]
     lag: int
+    #: None from a release before 0.4.0.
+    leased: int | None = None
+    retrying: int | None = None
 
 
 class GroupParts(Message, frozen=True, array_like=True, tag=202):

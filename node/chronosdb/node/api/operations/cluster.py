@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+
 from msgspec.structs import replace
 
 from chronosdb.node.api.access import (
@@ -52,10 +54,14 @@ class ClusterOperations(BaseSession):
         timeline = await self._backend.timelines.read(
             lambda name: topic in {None, name} and self._may_describe_topic(name)
         )
-        topics = []
+        topics, paused = [], defaultdict(list)
+        for (name, group), info in self._backend.metadata.view.groups.items():
+            if info.paused_ms and self._may(Action.DESCRIBE, Kind.GROUP, name, group):
+                paused[name].append(group)
         for one in timeline.topics:
             groups = [g for g in one.lag if self._may(Action.DESCRIBE, Kind.GROUP, one.name, g)]
-            topics.append(replace(one, lag={group: one.lag[group] for group in groups}))
+            lag = {group: one.lag[group] for group in groups}
+            topics.append(replace(one, lag=lag, paused=sorted(paused[one.name])))
         return replace(timeline, topics=topics)
 
     @operation(Action.DESCRIBE, on_cluster, m.ReadTimeline, also=_describe_topic)

@@ -81,6 +81,7 @@ _CONSUMING: Final = {
     "Cause.first_ts": "When the oldest of these letters failed, in epoch ms.",
     "Cause.last_ts": "When the newest of these letters failed, in epoch ms.",
     "causes": "The causes, most frequent first.",
+    "by_group": "The number of these letters for each group that failed.",
     "Causes.more": "Whether older letters may have been left out.",
     "client": "The name that the member's client gave.",
     "credits": "How many more events the member may be sent.",
@@ -158,6 +159,7 @@ _STORIES: Final = {
     "GroupEvent.outcome": "What the group is doing with the event.",
     "GroupOutcome.attempt": "The running attempt, or the next one of a retry; otherwise 0.",
     "GroupOutcome.next_ts": "When the retry is due, in epoch ms.",
+    "GroupOutcome.paused": "Whether the group is paused, so that it starts no attempt.",
     "GroupOutcome.state": "What became of the event in this group.",
     "host": "The member's host; may be empty.",
     "letter_id": "The id of the event's dead letter.",
@@ -276,6 +278,7 @@ _STATISTICS: Final = {
     "TopicStats.lag": "The number of fired events that the slowest group has not finished with.",
     "TopicTimeline.dead_letters": "For a dead-letter topic, the number of unhandled letters.",
     "TopicTimeline.lag": "By group, the number of fired events that it has not finished with.",
+    "TopicTimeline.paused": "The consumer groups that are paused.",
     "unknown": "The number of unavailable partitions, which the counts leave out.",
     "upcoming": "The number of events due in each of the next minutes.",
 }

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from array import array
-from collections import deque
+from collections import Counter, deque
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -126,6 +126,7 @@ class Causes(Output):
     causes: list[Cause]
     count: int
     more: bool
+    by_group: dict[str, int]
 
 
 @routes.get(_LETTERS, bulk=True)
@@ -141,21 +142,24 @@ async def list_dead_letters(call: Call, topic: Name, query: LetterQuery) -> Dead
 
 @routes.get(_LETTERS + "/causes")
 async def list_causes(call: Call, topic: Name, query: CauseQuery) -> Causes:
-    """Count the newest dead letters by exception type and place."""
+    """Count the newest dead letters by exception type and place, and by group."""
     causes: dict[str, Cause] = {}
+    by_group = Counter[str]()
 
     def tally(letter: Letter) -> None:
         name, reason = letter.cause, letter.failure.reason if letter.failure else ""
         cause = causes.setdefault(name, Cause(name, reason, [], 0, letter.failed_ms))
         cause.count, cause.first_ts = cause.count + 1, letter.failed_ms
-        if letter.group and letter.group not in cause.groups and len(cause.groups) < _CAUSES_MAX:
-            cause.groups.append(letter.group)
+        if letter.group:
+            by_group[letter.group] += 1
+            if letter.group not in cause.groups and len(cause.groups) < _CAUSES_MAX:
+                cause.groups.append(letter.group)
 
     where = {name: getattr(query, name) for name in LetterFilter.__struct_fields__}
     newest = LetterQuery(**where, newest_first=True, limit=query.sample)
     seen, rest = await _list(call, topic, newest, lambda letter, _: (0, partial(tally, letter)))
     ranked = sorted(causes.values(), key=lambda cause: -cause.count)
-    return Causes(ranked[:_CAUSES_MAX], len(seen), rest is not None)
+    return Causes(ranked[:_CAUSES_MAX], len(seen), rest is not None, dict(by_group))
 
 
 async def _list(

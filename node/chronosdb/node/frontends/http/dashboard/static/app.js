@@ -147,8 +147,7 @@ async function identify() {
 function useToken(token) {
   setToken(token.trim());
   identity = null;
-  isLoaded = false;
-  load();
+  navigate();
 }
 
 function showLogin(reason) {

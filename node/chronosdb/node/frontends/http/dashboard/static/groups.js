@@ -4,6 +4,7 @@ import { eachTopic, get, overview, path } from "./api.js";
 import { controlsCard, newGroupButton, pauseButton, pauseNotice } from "./controls.js";
 import { h } from "./dom.js";
 import { duration, number, plural, sum } from "./format.js";
+import { lettersByGroup } from "./letters.js";
 import { unfinished } from "./unfinished.js";
 import {
   badge,
@@ -30,14 +31,26 @@ const highestLag = (rows) => Math.max(0, ...rows.map((row) => row.lag));
 const age = (ms) => (ms ? duration(ms) : muted("–"));
 
 export async function groups(params) {
-  const { topics } = await overview();
+  const data = await overview();
+  const { topics } = data;
   const weight = (topic) => sum(Object.values(topic.lag ?? {}).map((lag) => lag + 1));
   const names = params.topic
     ? [params.topic]
     : topics.toSorted((a, b) => weight(b) - weight(a)).map(({ name }) => name);
-  const found = await eachTopic(names, async (topic) =>
-    (await get(path`/topics/${topic}/groups`)).groups.map((one) => ({ ...one, topic })),
-  );
+  const found = await eachTopic(names, async (topic) => {
+    const [list, letters] = await Promise.all([
+      get(path`/topics/${topic}/groups`),
+      lettersByGroup(params, data, topic),
+    ]);
+    const dead = new Map(Object.entries(letters?.by_group ?? {}));
+    return list.groups.map((one) => ({
+      ...one,
+      topic,
+      dead: dead.get(one.name) ?? (letters && !letters.more ? 0 : null),
+      hasMoreDead: letters?.more,
+      ...(one.mode === "kafka" && { leased: null, retrying: null }),
+    }));
+  });
   const rows = found.rows
     .filter(({ name }) => name !== REDRIVE_GROUP)
     .sort((a, b) => b.lag - a.lag);
@@ -48,6 +61,9 @@ export async function groups(params) {
     ["Mode", (row) => row.mode],
     ["Status", status],
     counts("Members", "members"),
+    counts("Running", "leased"),
+    counts("Retrying", "retrying"),
+    ["Dead", deadLink, "number"],
     counts("Lag", "lag"),
     ["", (row) => meter(row.lag, most), "fifth"],
     [
@@ -70,11 +86,18 @@ export async function groups(params) {
   ];
 }
 
-function status({ unknown, members, lag, controls }) {
+function status({ unknown, members, lag, retrying, dead, controls }) {
   if (unknown) return badge(`${plural(unknown, "partition")} unavailable`, "bad");
   if (controls.paused) return badge("paused", "warn");
-  if (members) return badge("active", "good");
-  return lag ? badge("no consumers", "warn") : badge("idle");
+  if (lag && !members) return badge("no consumers", "warn");
+  if (dead) return badge("dead letters", "bad");
+  if (retrying) return badge("retrying", "warn");
+  return members ? badge("active", "good") : badge("idle");
+}
+
+function deadLink({ topic, name, dead, hasMoreDead }) {
+  if (!dead) return muted(dead ?? "–");
+  return link(`${hasMoreDead ? "≥ " : ""}${number(dead)}`, "dead-letters", { topic, group: name });
 }
 
 export async function group(params) {

@@ -34,6 +34,9 @@ import {
 
 const SUFFIX = ".dlq";
 const CAUSES_SHOWN = 20;
+/** A tally reads letters. It rests for this many times its duration, and is reused for a minute. */
+const TALLY_REST = 20;
+const TALLY_FRESH_MS = 60_000;
 const FAILURE_HEADERS = [
   "reason",
   "group",
@@ -54,6 +57,32 @@ const none = () =>
     "No dead letters",
     "An event that fails its last attempt appears here, if you may see its .dlq topic.",
   );
+
+/** The last tally of each topic, for as long as a view keeps its parameters. */
+const tallies = new WeakMap();
+
+/** Return a topic's dead letters `by_group`, or null if they are hidden or unavailable. */
+export async function lettersByGroup(params, data, topic) {
+  const letters = topicIn(data, topic + SUFFIX);
+  if (!letters || letters.unknown) return null;
+  const total = letters.dead_letters;
+  if (total === 0) return { by_group: {}, more: false };
+  if (!tallies.has(params)) tallies.set(params, new Map());
+  const last = tallies.get(params).get(topic);
+  const began = performance.now();
+  if (last && began < last.restUntil + (last.total === total ? TALLY_FRESH_MS : 0))
+    return last.tally;
+  let tally = null;
+  try {
+    tally = await get(path`/topics/${topic}/dead-letters/causes`);
+  } catch (error) {
+    if (error.status !== 403) return null;
+  }
+  // Repeating a denied request would only fill the audit log.
+  const restUntil = tally ? began + TALLY_REST * (performance.now() - began) : Infinity;
+  tallies.get(params).set(topic, { tally, total, restUntil });
+  return tally;
+}
 
 export async function deadLetters(params) {
   const topics = (await overview()).topics
@@ -87,9 +116,9 @@ export async function deadLetters(params) {
 
 /** Return the number of letters, or null if there are too many to tell, and the panels. */
 async function lettersOf(params) {
-  const { topic, reason, cause, q, cursor } = params;
+  const { topic, group, reason, cause, q, cursor } = params;
   const route = path`/topics/${topic}/dead-letters`;
-  const filter = { reason, cause, contains: q, cursor, limit: 50, max_payload: PREVIEW_BYTES };
+  const filter = { group, reason, cause, contains: q, cursor, limit: 50, max_payload: PREVIEW_BYTES };
   // During a rolling upgrade, letters can only be listed oldest first, and have no tally.
   const tally = await get(`${route}/causes`).catch(nullIf(409));
   const isOldest = params.oldest || !tally;
@@ -127,9 +156,10 @@ async function lettersOf(params) {
       " selected",
     );
   const list = card(
-    [isOldest ? "Oldest first " : "Newest first ", muted(cause ?? reason)],
+    [isOldest ? "Oldest first " : "Newest first ", muted(cause ?? reason ?? (group && `of ${group}`))],
     [
       (cause || reason) && linkButton("All causes", "dead-letters", { topic }),
+      group && linkButton("All groups", "dead-letters", { topic }),
       search,
       tally && linkButton("Reverse", "dead-letters", { ...here, oldest: params.oldest ? null : 1 }),
     ],

@@ -34,6 +34,9 @@ const SENTENCES = {
   finished: "The group has finished with it. The outcome was not recorded.",
 };
 
+const HELD = " It waits until the group is resumed.";
+
+const isHeld = ({ paused, state }) => paused && ["waiting", "retrying"].includes(state);
 const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
 
 /** Show an event's state. That of a fired one is the outcome that needs attention most. */
@@ -56,9 +59,10 @@ export function story(topic, event) {
         link(outcome.group, "group", { topic, name: outcome.group }),
         " ",
         outcomeBadge(outcome.state),
+        outcome.paused && [" ", badge("group paused", "warn")],
       ],
       tools(topic, event, outcome),
-      h("p.sentence", {}, sentence(outcome)),
+      h("p.sentence", {}, sentence(outcome), isHeld(outcome) && HELD),
       h(
         "div",
         {},

@@ -7,6 +7,7 @@ import { DAY_MS, clock, date, duration, minute, number, plural, sum } from "./fo
 import { history } from "./history.js";
 import { newTopicButton } from "./topics.js";
 import {
+  badge,
   card,
   counts,
   empty,
@@ -24,6 +25,7 @@ const COLORS = 8;
 const OTHER = "var(--other)";
 const PAGE_ROWS = 100;
 const OVERDUE_MS = 5000;
+const PAUSED_SHOWN = 5;
 const BUCKETS = { hour: "minute", day: "half hour", month: "day", year: "week" };
 
 /** The busiest topics get a color each, and keep it while the page is open. */
@@ -104,6 +106,24 @@ function warnings(topics) {
       ]),
     late &&
       notice(`Events in ${late.name} have been waiting to fire for ${duration(late.overdue_ms)}.`),
+    pausedGroups(topics),
+  );
+}
+
+function pausedGroups(topics) {
+  const paused = topics.flatMap((one) => one.paused.map((name) => ({ topic: one.name, name })));
+  const links = paused
+    .slice(0, PAUSED_SHOWN)
+    .map((one, i) => [i > 0 && ", ", link(`${one.name} of ${one.topic}`, "group", one)]);
+  const rest = paused.length - links.length;
+  return (
+    paused.length > 0 &&
+    notice([
+      `${plural(paused.length, "group")} paused: `,
+      links,
+      rest > 0 && [" and ", link(`${number(rest)} more`, "groups")],
+      ". Due events wait until a group is resumed.",
+    ])
   );
 }
 
@@ -181,6 +201,7 @@ function topicTable(axis, topics, params) {
         (t) => [
           swatch(colorOf(t)),
           link(t.name, "timeline", { range: params.range, topic: t.name }),
+          t.paused.length > 0 && [" ", badge(`${plural(t.paused.length, "group")} paused`, "warn")],
         ],
       ],
       [`Next ${axis.name}`, (t) => sparkline(t.shown, colorOf(t)), "fifth"],
