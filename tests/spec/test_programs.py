@@ -184,3 +184,9 @@ def test_a_transaction_reports_a_publish_that_repeats_an_ended_event():
     repeat = step("transact", group="g", index=0, verb="publish", **again)
     check(group(), publish(1), publish(2), step("work", group="g"), RECEIVE, repeat, partitions=3)
     check(publish(1, at=1.5), publish(1, via="transaction", at=1.5), partitions=3)
+
+
+def test_an_events_later_failures_do_not_displace_those_of_another():
+    timed_out = group("fair", "http"), publish(1), publish(2), RECEIVE, RECEIVE, advance(3)
+    waits = RECEIVE, nack(hours=30)
+    check(*timed_out, *waits, step("struggle", group="g", times=12), max_attempts=20)

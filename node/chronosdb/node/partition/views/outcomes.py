@@ -31,7 +31,7 @@ _ROWS: Final = b"row:"
 _KEY: Final = struct.Struct(">QB")
 #: The run's first position, and the LSN of its record.
 _VALUE: Final = struct.Struct("<qq")
-#: A lower tag is a `SettleReason`. From here on, attempts take turns.
+#: A lower tag is a `SettleReason`. The first attempts have a tag each, and later ones take turns.
 _FAILURE_TAG: Final = 16
 
 
@@ -114,7 +114,12 @@ class Outcomes(View):
         """Apply a FAILURE record; see `mark` for `first`."""
         note = records.read_failure(record)
         tag = _FAILURE_TAG + note.attempt % FAILURES_KEPT
-        self.mark(note.group, records.unpack_runs(note.runs), tag, record.lsn, first)
+        runs = records.unpack_runs(note.runs)
+        if note.attempt > FAILURES_KEPT:
+            # These rows replace each other, so none may also hold another event's failure.
+            tag += FAILURES_KEPT
+            runs = [(at, at + 1) for run in runs for at in range(*run)]
+        self.mark(note.group, runs, tag, record.lsn, first)
 
     def mark(self, group: str, runs: Iterable[Run], tag: int, lsn: int, first: int) -> None:
         """Add rows for `runs`. The positions below `first` are deleted, and need none."""
