@@ -164,6 +164,20 @@ def test_log_in_then_find_reschedule_and_cancel_an_event(page, site):
     assert ADMIN_TOKEN not in page.evaluate("JSON.stringify([sessionStorage, localStorage])")
 
 
+def test_undo_a_bulk_cancel(page, site):
+    site.db.create_topic("undone", partitions=3)
+    for name in ("meant", "a", "b"):
+        site.db.publish("undone", "hi", message_id=name, after=600)
+    site.db.cancel("undone", "meant")
+    log_in(page, "events?topic=undone")
+    act(page, "Cancel all", "Cancel 2 events?", "You cancelled 2 events in undone")
+    act(page, "Undo", "Restore 2 events?", "Restored 2 events")
+    assert sorted(event.message_id for event in site.db.pending("undone")) == ["a", "b"]
+    page.goto("#/events?topic=undone&state=cancelled&start=1000000000000")
+    act(page, "Restore all", "Restore 1 event?", "Restored 1 event. Skipped 2.")
+    assert site.db.count_pending("undone") == 3
+
+
 def test_retry_the_dead_letters_of_one_cause(page, site):
     site.db.create_topic("mail")
     fail_events(site.db, "mail", ["OSError: ann", "bounced", "OSError: bob"])

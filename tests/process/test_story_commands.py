@@ -2,6 +2,7 @@
 
 import json
 import os
+import shlex
 import socket
 
 import pytest
@@ -50,3 +51,18 @@ async def test_an_operator_stops_a_retry(start_node):
         stopped = await chronos("pending", "cancel", TOPIC, "a", "--retries", node=node)
         assert (stopped.code, stopped.out) == (0, "a: partly cancelled\n")
         assert (await db.story(TOPIC, "a")).of("g").state == "withdrawn"
+
+
+@pytest.mark.soak
+async def test_an_operator_undoes_a_bulk_cancel_with_the_command_that_it_printed(start_node):
+    node = await start_node()
+    async with client(node) as db:
+        for name in ("meant", "a", "b"):
+            await db.publish(TOPIC, b"", message_id=name, key="ann's", after=600)
+        await db.cancel(TOPIC, "meant")
+    cancelled = await chronos("pending", "cancel", TOPIC, "--key", "ann's", node=node)
+    await node.kill()
+    await node.start()
+    _, *undo = shlex.split(cancelled.err.partition("window: ")[2])
+    assert (await chronos(*undo, node=node)).out == "restored 2 events\n"
+    assert "left alone: 2 events already restored" in (await chronos(*undo, node=node)).out

@@ -69,6 +69,11 @@ async def stored(world, model):
         allowed = {None} if event.erased else {row, None} if model.is_carried(event) else {row}
         expect("replay", replayed.pop((event.partition, event.offset), None), allowed)
     expect("replay of unknown events", replayed, {})
+    cancels = [(one.partition, one.offset) async for one in world.db.replay(TOPIC, by="cancelled")]
+    for event in model.events:
+        times = int(event.state == "cancelled" and not event.erased)
+        allowed = range(0 if event.removable else times, times + 1)
+        expect("replay by cancelled", cancels.count((event.partition, event.offset)), allowed)
 
 
 async def fired(world, model):

@@ -11,7 +11,7 @@ _SETTLING = ("ack", "nack", "release", "transact")
 OPERATIONS = (
     *("publish", "replace", "get", "reschedule", "erase", "retry_now", "receive"),
     *("cancel", "cancel queued", "cancel retries"),
-    *("cancel_where", "cancel_where queued", "cancel_where retries"),
+    *("cancel_where", "cancel_where queued", "cancel_where retries", "restore"),
     *_SETTLING,
     *("create_group", "reset_group", "pause_group", "advance", "restart", "audit"),
 )
@@ -53,6 +53,8 @@ RULES = {
     **_named("cancel cancel_event", "cancel"),
     **_named("reschedule reschedule_event", "reschedule"),
     **_named("cancel_where cancel_events", "cancel_where"),
+    **_named("restore_cancelled restore_events", "restore"),
+    **_named("delete_topic", "delete_protected"),
     **_named("erase erase_key", "erase"),
     **_named("erasure_status", "await_erasure"),
     **_named("story pending replay group group_events", "audit"),
@@ -70,7 +72,7 @@ EXEMPT = {
         "It is about the nodes or their users, not about a topic's events.",
     ),
     **_named(
-        "topics topic list_topics get_topic list_partitions delete_topic groups list_groups",
+        "topics topic list_topics get_topic list_partitions groups list_groups",
         "A program has one topic, and checks its groups one by one.",
     ),
     **_named(

@@ -70,6 +70,20 @@ class Native:
     async def cancel_where(self, key, end, reach):
         return await self._call("cancel_where", key=key, end=to_ms(end), **_flags(reach))
 
+    async def restore(self, since_ms, key, overdue, dry_run):
+        options = {"since": since_ms, "key": key, "overdue": overdue, "dry_run": dry_run}
+        try:
+            done = await self._call("restore_cancelled", **options)
+        except Conflict:
+            return "conflict"
+        return done.restored, done.overdue
+
+    async def delete_topic(self):
+        try:
+            return await self._call("delete_topic")
+        except Conflict:
+            return "conflict"
+
     async def get(self, message_id, key):
         event = await self._call("get", message_id, key=key)
         return event and (event.partition, event.offset, event.state, event.payload)
@@ -174,6 +188,15 @@ class Http:
     async def cancel_where(self, key, end, reach):
         body = _given({"key": key, "end": to_ms(end), "all": True}) | _flags(reach)
         return (await self.send("POST", "/cancel", body=body))[1]["count"]
+
+    async def restore(self, since_ms, key, overdue, dry_run):
+        body = _given({"since": since_ms, "key": key, "overdue": overdue, "dry_run": dry_run})
+        status, done = await self.send("POST", "/restore", body=body, may_fail={409})
+        return "conflict" if status == 409 else (done["count"], done["left_alone"]["overdue"])
+
+    async def delete_topic(self):
+        status, _ = await self.send("DELETE", "", may_fail={409})
+        return "conflict" if status == 409 else None
 
     async def get(self, message_id, key):
         status, event = await self.send(

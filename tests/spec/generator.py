@@ -48,6 +48,8 @@ WEIGHTS = {
     "restart": 2,
     "strand": 2,
 }
+#: Enabled by their theme, and in a third of the other seeds.
+RARE_WEIGHTS = {"restore": 2, "delete_protected": 0.1}
 ALWAYS = ("publish", "receive", "nack", "advance", "audit", "create_group")
 _CALLS = ("native", "blocking", "http")
 
@@ -83,7 +85,7 @@ THEMES = (
     Theme("work advance", {"cleanup": "compact"}, later=0.1),
     Theme("handle_letter receive", {"max_attempts": 1}, {"consumer": "http"}, expiring=0.5),
     Theme("repeat transact release receive", group={"consumer": "native"}, via="transaction"),
-    Theme(),
+    Theme("cancel cancel_where replace reschedule restore", later=0.8),
 )
 
 
@@ -100,6 +102,9 @@ class Generator:
             for name, weight in WEIGHTS.items()
             if name in (*ALWAYS, *theme.steps.split()) or random.random() < 0.5
         }
+        if "restore" in theme.steps or seed % 3 == 0:
+            scale = 4 if "restore" in theme.steps else 1
+            self._weights |= {name: scale * weight for name, weight in RARE_WEIGHTS.items()}
         self._weights["advance"] *= (1 if cleanup == "keep" else 2) / nodes
         if nodes > 1:  # Failovers take long.
             self._weights["restart"] = 2
@@ -137,6 +142,7 @@ class Generator:
             "handle_letter": model.listed_letters(),
             "await_erasure": model.erased_texts,
             "repeat": self._published,
+            "restore": any(one.state == "cancelled" for one in model.events),
             "flood": "flood" in self._theme.steps,
             "limit_pending": model.settings.partitions == 1,
         }
@@ -221,6 +227,18 @@ class Generator:
         key, end = self._pick(*self._keys), self._pick(None, None, self._later() + 0.25)
         reach = self._pick("pending", "queued", "retries")
         return {"via": self._via(), "key": key, "end": end, "reach": reach}
+
+    def _restore(self):
+        return {
+            "via": self._via(),
+            "steps": self._pick(2, 5, 10, 1000),
+            "key": self._pick(None, self._pick(*self._keys)),
+            "overdue": self._pick(None, "deliver", "skip"),
+            "dry_run": self._random.random() < 0.2,
+        }
+
+    def _delete_protected(self):
+        return {"via": self._via()}
 
     def _get(self):
         return {"via": self._via(), **self._target()}

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 #: If an id names several events, the first of these outcomes is the answer.
 PRECEDENCE = ("rescheduled", "partly_cancelled", "cancelled", "already_fired", "not_found")
@@ -71,6 +71,8 @@ class Event:
     only_for: str | None = None
     state: str = "pending"
     ended: int | None = None
+    #: The number of the step that cancelled it.
+    cancel_step: int = 0
     erased: bool = False
     #: Withdrawn from all groups, present and future.
     withdrawn: bool = False
@@ -145,6 +147,7 @@ class Model:
     def __init__(self, settings):
         self.settings = settings
         self.now = 0
+        self.step = 0
         self.logs = [[] for _ in range(settings.partitions)]
         #: The fired events of each partition, in delivery order.
         self.fired = [[] for _ in range(settings.partitions)]
@@ -352,7 +355,36 @@ class Model:
 
     def _cancel(self, event):
         if event.state == "pending":
-            event.state, event.ended = "cancelled", self.now
+            event.state, event.ended, event.cancel_step = "cancelled", self.now, self.step
+
+    def restorable(self, since_step, key):
+        """Return the events cancelled from that step on that can be restored, overdue or not."""
+        return [
+            event
+            for event in sorted(self.events, key=lambda one: one.cancel_step)
+            if event.state == "cancelled"
+            and event.cancel_step >= since_step
+            and key in {None, event.key}
+            and not (event.erased or self.is_expired(event) or self._is_used_at_home(event))
+            and self.holder(event.partition, event.content.id) is event
+        ]
+
+    def _is_used_at_home(self, event):
+        other = self.holder(self.home(event.content.id, event.key), event.content.id)
+        return other not in {None, event} and other.key == event.key and not other.erased
+
+    def restore(self, since_step, key, overdue, dry_run):
+        """Return how many events are restored and how many stay overdue, or "conflict"."""
+        events = self.restorable(since_step, key)
+        late = [one for one in events if one.due <= self.now and overdue != "deliver"]
+        if late and overdue is None and not dry_run:
+            return "conflict"
+        wanted = [one for one in events if one not in late]
+        for event in () if dry_run else wanted:
+            log, content = self.logs[event.partition], replace(event.content, at=event.due)
+            log.append(Event(content, event.partition, len(log), self.now, event.due))
+        self._fire()
+        return len(wanted), len(late)
 
     def _combined(self, answers, message_id, key):
         """Return the possible results of a change, given those of each event that it matched."""

@@ -37,6 +37,8 @@ class Rules:
         self._failures = 0
         self._letters = 0
         self._epochs = []
+        #: The time at which each step began.
+        self._began_ms = {0: 0}
 
     async def begin(self):
         settings, window_ms = self.model.settings, round(self.model.settings.window * HOUR_MS)
@@ -61,6 +63,8 @@ class Rules:
     async def step(self, name, arguments):
         """Run a step, and wait for what it causes in the background."""
         model, had_effects = self.model, len(self.model.effects)
+        model.step += 1
+        self._began_ms[model.step] = to_ms(trio.current_time() / 3600) - 10
         await getattr(self, name)(**arguments)
         had_effects = max(had_effects, len(model.effects))
         self._posts.update(event.content.payload for event in model.settle())
@@ -177,6 +181,22 @@ class Rules:
         self._cover(operation, [one for one in model.events if key in {None, one.key}])
         count = await self._via(via).cancel_where(key, end, reach)
         expect(operation, count, model.cancel_where(key, end, reach))
+
+    async def restore(self, via, steps, key, overdue, dry_run):
+        """Restore what the last few `steps` have cancelled."""
+        model, since = self.model, max(0, self.model.step - steps)
+        if model.max_pending or any(not one.content.id for one in model.restorable(since, key)):
+            return
+        self._cover("restore", [one for one in model.events if key in {None, one.key}])
+        found = await self._via(via).restore(self._began_ms[since], key, overdue, dry_run)
+        expect("restore", found, {model.restore(since, key, overdue, dry_run)})
+
+    async def delete_protected(self, via):
+        """Protect the topic, and try to delete it."""
+        await self._via(via).update_topic({"protected": True})
+        await self._close_all()
+        expect("deletion of a protected topic", await self._via(via).delete_topic(), "conflict")
+        await self._via(via).update_topic({"protected": False})
 
     async def get(self, via, id, key):  # noqa: A002
         self._cover("get", self._named(id, key))

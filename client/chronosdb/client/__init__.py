@@ -21,7 +21,15 @@ from chronosdb.client.publishing.new_event import prepare_event
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail
-from chronosdb.client.results import EraseResult, GroupEvent, PublishResult, StoredEvent, Story
+from chronosdb.client.restoring import CancelPeriod
+from chronosdb.client.results import (
+    EraseResult,
+    GroupEvent,
+    PublishResult,
+    RestoreResult,
+    StoredEvent,
+    Story,
+)
 from chronosdb.client.runtime.seams import Seams, StreamFactory
 from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.client.transaction import Transaction
@@ -72,6 +80,7 @@ __all__ = [
     "AuthError",
     "BufferedPublisher",
     "CallReport",
+    "CancelPeriod",
     "ChangeResult",
     "ChronosError",
     "Client",
@@ -108,6 +117,7 @@ __all__ = [
     "Reject",
     "Replay",
     "ReplayedEvent",
+    "RestoreResult",
     "RetentionWarning",
     "RetryLater",
     "RoleInfo",

@@ -87,6 +87,8 @@ def check_settings(settings: Mapping[str, object], retention: object = None) -> 
 
 def check_setting(name: str, value: object) -> int:
     """Convert a topic setting to an integer. It may be text such as "30s", "10GB" or "quorum"."""
+    if name == "protected" and isinstance(value, bool | str):
+        value = {"true": 1, "false": 0}.get(str(value).lower(), value)
     if isinstance(value, str):
         try:
             if re.fullmatch(r"-?[0-9]{1,30}", value):

@@ -65,7 +65,21 @@ from chronosdb.client.publishing.shared_frames import SharedFrames
 from chronosdb.client.replay.options import ReplayOptions, check_follow, check_speed, replay_options
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail, open_tail
-from chronosdb.client.results import EraseResult, GroupEvent, PublishResult, StoredEvent, Story
+from chronosdb.client.restoring import (
+    OVERDUE_CHOICES,
+    CancelPeriod,
+    Overdue,
+    check_no_overdue,
+    restore,
+)
+from chronosdb.client.results import (
+    EraseResult,
+    GroupEvent,
+    PublishResult,
+    RestoreResult,
+    StoredEvent,
+    Story,
+)
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
@@ -74,7 +88,7 @@ from chronosdb.wire import Event
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, Mode
-from chronosdb.wire.errors import ChronosError, NotFound
+from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.event import (
     Data,
     Duration,
@@ -564,19 +578,81 @@ class Client:
         dry_run: bool = False,
         queued: bool = False,
         retries: bool = False,
+        period: CancelPeriod | None = None,
     ) -> int:
         """Cancel all pending events due in [start, end), and return their number.
 
         With `queued` or `retries`, also withdraw and count those that have fired, as `cancel` does.
         With `dry_run`, only count them. The count may be too low if a connection is lost during the
-        call. Other arguments and errors are as for `pending`.
+        call. A `period` is filled in with the times that `restore_cancelled` needs to undo the call,
+        even if that fails halfway. Other arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
         withdraw = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else None
         return await cancel_where(
-            self._cluster, selection, partitions, dry_run=bool(dry_run), withdraw=withdraw
+            self._cluster,
+            selection,
+            partitions,
+            dry_run=bool(dry_run),
+            withdraw=withdraw,
+            period=period or CancelPeriod(),
         )
+
+    async def restore_cancelled(
+        self,
+        topic: str,
+        *,
+        since: Time | None = None,
+        until: Time | None = None,
+        key: Key | None = None,
+        start: Time | None = None,
+        end: Time | None = None,
+        overdue: Overdue | None = None,
+        dry_run: bool = False,
+    ) -> RestoreResult:
+        """Make the events that were cancelled in [since, until) pending again.
+
+        They keep their ids, keys, content, due times and expiry. This works for the topic's dedup
+        window after a cancellation, and is safe to repeat. The result counts what was left alone.
+
+        Args:
+            topic: The topic.
+            since: The inclusive lower bound of the cancel time.
+            until: The exclusive upper bound.
+            key: Restore only events with this key.
+            start: Restore only events due at or after this time.
+            end: Restore only events due before this time.
+            overdue: What happens to events whose due time has passed: "deliver" or "skip".
+            dry_run: Only count.
+
+        Raises:
+            Conflict: some events are overdue, and `overdue` is not given. Nothing was restored.
+            NotFound: no such topic.
+        """
+        if overdue not in (None, *OVERDUE_CHOICES):
+            raise InvalidArgument(f'overdue must be "deliver" or "skip", not {overdue!r}')
+        now_ms, selection = self._seams.now_ms, self._pending_filter(topic, start, end, key)
+        since_ms = MIN_TIME_MS if since is None else time_ms("since", since, now_ms)
+        until_ms = MAX_TIME_MS + 1 if until is None else time_ms("until", until, now_ms)
+        partitions = (await self._topics.describe(topic)).partitions
+
+        async def run(*, with_overdue: bool, dry_run: bool) -> RestoreResult:
+            fields = since_ms, until_ms, *selection.criteria, with_overdue, dry_run
+            return await restore(
+                self._cluster,
+                partitions,
+                lambda index, after: m.RestoreCancelled(
+                    0, topic, index, *fields, after, self._ids.token()
+                ),
+            )
+
+        if dry_run:
+            return await run(with_overdue=overdue == "deliver", dry_run=True)
+        if overdue is None:
+            check_no_overdue(await run(with_overdue=False, dry_run=True))
+        # Without a choice, an event that has fallen due since that check is only moments late.
+        return await run(with_overdue=overdue != "skip", dry_run=False)
 
     async def erase(self, topic: str, *, key: Key, dry_run: bool = False) -> EraseResult:
         """Erase all events and dead letters of a key, for good, and return their numbers.
@@ -656,9 +732,9 @@ class Client:
         Args:
             topic: The topic to read.
             by: The order. "offset" reads one partition after another in publish order. "published",
-                "fired" and "scheduled" merge all partitions by that time. "offset" and "published"
-                include cancelled events; "scheduled" omits them and uses the current due time of
-                rescheduled events.
+                "fired", "scheduled" and "cancelled" merge all partitions by that time. "offset" and
+                "published" include cancelled events; "scheduled" omits them and uses the current due
+                time of rescheduled events; "cancelled" has only those.
             start: The inclusive lower bound: an offset or a time, according to `by`.
             end: The exclusive upper bound.
             partition: Read only this partition.
@@ -819,7 +895,7 @@ class Client:
 
         Raises:
             NotFound: no such topic.
-            Conflict: the topic has connected consumers.
+            Conflict: the topic is `protected`, or has connected consumers.
         """
         check_name("topic", name)
         await self._cluster.delete(m.DeleteTopic(0, name))

@@ -10,7 +10,10 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any, Final
 
+import anyio
+
 from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.restoring import CancelPeriod
 from chronosdb.client.results import StoredEvent, page_events
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_PAGE_ROWS
@@ -70,17 +73,20 @@ async def cancel_where(
     partitions: int,
     *,
     dry_run: bool,
-    withdraw: type[m.WithdrawWhere] | None = None,
+    withdraw: type[m.WithdrawWhere] | None,
+    period: CancelPeriod,
 ) -> int:
     """Cancel the matching pending events, `withdraw` the fired ones, and return their number."""
     total, kind = 0, withdraw or m.CancelWhere
     for index in range(partitions):
         after: Any = None  # Each kind of request has its own cursor.
         while True:
+            sent_s = anyio.current_time()
             reply: m.CancelledWhere | m.WithdrawnWhere = await cluster.call(
                 kind(0, selection.topic, index, *selection.criteria, after, MAX_PAGE_ROWS, dry_run)
             )
             total += reply.count
+            period.include(reply, sent_s)
             after = reply.next
             if after is None:
                 break

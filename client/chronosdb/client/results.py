@@ -51,6 +51,24 @@ class EraseResult(msgspec.Struct, frozen=True):
     dead_letters: int
 
 
+class RestoreResult(msgspec.Struct, frozen=True):
+    """How many cancelled events are pending again, and how many were left alone for each reason."""
+
+    restored: int = 0
+    #: Their due time has passed.
+    overdue: int = 0
+    #: Cancelled by `replace=True`, or occurrences of a schedule that was changed or paused since.
+    replaced: int = 0
+    #: A later event has the id. That includes the events that an earlier call has restored.
+    id_in_use: int = 0
+    erased: int = 0
+    expired: int = 0
+    #: Cancelled before the topic's dedup window.
+    forgotten: int = 0
+    #: If retention has deleted the start of the period, the time at which the log begins (epoch ms).
+    searched_from: int | None = None
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class StoredEvent:
     """A stored event. `state` is "pending", "fired" or "cancelled"."""

@@ -42,6 +42,10 @@ REQUESTS = [
     (m.ListPending(0, "idle", 0, 0, 1, None, None, 1), "read topic idle"),
     (m.CountPending(0, "idle", 0, 0, 1, None), "read topic idle"),
     (m.CancelWhere(0, "idle", 0, 0, 1, None, None, 1, False), "change topic idle"),
+    (
+        m.RestoreCancelled(0, "idle", 0, 0, 1, 0, 1, None, False, False, None, bytes(16)),
+        "change topic idle",
+    ),
     (m.GetStory(0, "idle", 0, b"a"), "read topic idle"),
     (m.ListGroupEvents(0, "t", 0, "g", None, 0, 1), "read topic t"),
     (m.RetryNow(0, "t", 0, "g", None, 0), "change topic t"),

@@ -1,15 +1,17 @@
-"""`chronos pending`: list, count, cancel and reschedule events that have not fired."""
+"""`chronos pending`: list, count, cancel, restore and reschedule events that have not fired."""
 
 from __future__ import annotations
 
 import os
+import shlex
 import sys
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any, Final, TypeVar
 
 import click
+from msgspec.structs import asdict
 
-from chronosdb.client import ChangeResult, Client, StoredEvent
+from chronosdb.client import CancelPeriod, ChangeResult, Client, Conflict, StoredEvent
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
@@ -21,14 +23,24 @@ from chronosdb.client.cli.time_options import (
     tz_option,
 )
 from chronosdb.client.cli.values import bytes_text, format_time, parsed_by
+from chronosdb.client.restoring import OVERDUE_CHOICES, Overdue
 from chronosdb.wire.times import parse_delay_ms
 
 F = TypeVar("F", bound=Callable[..., object])
 
+_LEFT_ALONE: Final = {
+    "overdue": "overdue (see --overdue)",
+    "replaced": "replaced",
+    "id_in_use": "already restored, or with an id that is in use again",
+    "erased": "erased",
+    "expired": "expired",
+    "forgotten": "cancelled before the dedup window",
+}
+
 
 @click.group(cls=Group)
 def pending() -> None:
-    """List, count, cancel and reschedule unfired events."""
+    """List, count, cancel, restore and reschedule unfired events."""
 
 
 def _filter_options(command: F) -> F:
@@ -166,11 +178,108 @@ def cancel(
             found, "pending, queued or retrying event" if retries else f"{kinds} event"
         )
         confirm(f'Cancel {events} of topic "{topic}"?', yes=found <= 1)
-    number = app.run(lambda db: db.cancel_where(topic, **where, dry_run=dry_run, **reach))
+    period, number = CancelPeriod(), None
+    try:
+        number = app.run(
+            lambda db: db.cancel_where(topic, **where, dry_run=dry_run, period=period, **reach)
+        )
+    finally:
+        undo = None if dry_run or number == 0 else _undo_command(topic, period, where)
+        if undo and number is None:
+            app.output.note(f"some events may have been cancelled; to undo that: {undo}")
     if app.json:
-        app.output.json({"topic": topic, "cancelled": number, "dry_run": dry_run})
-    else:
-        app.output.text([("would cancel " if dry_run else "cancelled ") + counted(number, "event")])
+        result = {"topic": topic, "cancelled": number, "dry_run": dry_run}
+        app.output.json(result | ({"undo": undo} if undo else {}))
+        return
+    app.output.text([("would cancel " if dry_run else "cancelled ") + counted(number, "event")])
+    if undo:
+        scope = " for the pending events" if queued or retries else ""
+        app.output.note(f"to undo this{scope}, within the topic's dedup window: {undo}")
+
+
+def _undo_command(topic: str, period: CancelPeriod, where: dict[str, Any]) -> str | None:
+    """Return the command that restores what a bulk cancel took; None if the node is too old."""
+    if period.since_ms is None:
+        return None
+    options = {"since": period.since_ms, "until": period.until_ms, **where}
+    options["key"] = where["key"] and os.fsdecode(where["key"])
+    words = [f"--{name}={value}" for name, value in options.items() if value is not None]
+    words = [*words, "--", topic] if topic.startswith("-") else [topic, *words]
+    return shlex.join(["chronos", "pending", "restore", *words])
+
+
+@pending.command()
+@click.argument("topic")
+@click.option(
+    "--since",
+    "since_ms",
+    callback=parsed_by(cli_bound),
+    metavar="TIME",
+    required=True,
+    help="Only events cancelled at or after this time.",
+)
+@click.option(
+    "--until",
+    "until_ms",
+    callback=parsed_by(cli_bound),
+    metavar="TIME",
+    help="Only events cancelled before this time.",
+)
+@_filter_options
+@click.option(
+    "--overdue",
+    type=click.Choice(OVERDUE_CHOICES),
+    help="Deliver events whose due time has passed at once, or leave them cancelled. Required if"
+    " there are any.",
+)
+@click.option("--dry-run", is_flag=True, help="Count the matching events without restoring them.")
+@pass_app
+def restore(
+    app: App,
+    topic: str,
+    *,
+    since_ms: int,
+    until_ms: int | None,
+    start_ms: int | None,
+    end_ms: int | None,
+    key: str | None,
+    overdue: Overdue | None,
+    dry_run: bool,
+) -> None:
+    """Make cancelled events of TOPIC pending again.
+
+    They keep their ids, keys, content, due times and expiry. Events that were replaced, erased or
+    expired, or whose id is in use again, are counted and left alone, so repeating this is safe.
+
+    It works for the topic's dedup window after a cancellation: 7 days by default. To see what was
+    cancelled when, run `chronos replay TOPIC --by cancelled`.
+    """
+    where: dict[str, Any] = {"start": start_ms, "end": end_ms, "key": _key(key)}
+    where |= {"since": since_ms, "until": until_ms, "overdue": overdue, "dry_run": dry_run}
+    try:
+        result = app.run(lambda db: db.restore_cancelled(topic, **where))
+    except Conflict as error:
+        if "overdue" not in error.details:
+            raise
+        raise Failure(
+            f"nothing was restored, because {counted(error.details['overdue'], 'event')} would be"
+            " overdue: pass --overdue deliver to deliver them at once, or --overdue skip to leave"
+            " them cancelled",
+            Exit.CONFLICT,
+        ) from None
+    if app.json:
+        app.output.json({"topic": topic, **asdict(result), "dry_run": dry_run})
+        return
+    lines = [("would restore " if dry_run else "restored ") + counted(result.restored, "event")]
+    lines += [
+        f"left alone: {counted(number, 'event')} {reason}"
+        for name, reason in _LEFT_ALONE.items()
+        if (number := getattr(result, name))
+    ]
+    if result.searched_from is not None:
+        first = format_time(result.searched_from)
+        lines.append(f"not searched: cancellations before {first}, which retention has deleted")
+    app.output.text(lines)
 
 
 @pending.command()

@@ -1,4 +1,4 @@
-"""`chronos replay`: print stored events by offset, publish time, due time or fire time."""
+"""`chronos replay`: print stored events by offset, or by publish, due, fire or cancel time."""
 
 from __future__ import annotations
 
@@ -158,6 +158,7 @@ def _as_json(topic: str, event: ReplayedEvent) -> dict[str, Any]:
         "expires_ts": event.expires_ts,
         "published_ts": event.published_ts,
         "fired_ts": event.fired_ts,
+        **({} if event.cancelled_ts is None else {"cancelled_ts": event.cancelled_ts}),
         **bytes_fields("key", event.key),
         "meta": json_meta(event.meta),
         **bytes_fields("payload", event.payload),
@@ -165,7 +166,11 @@ def _as_json(topic: str, event: ReplayedEvent) -> dict[str, Any]:
 
 
 def _as_text(by: str, event: ReplayedEvent) -> str:
-    times = {"scheduled": event.schedule_ts, "fired": event.fired_ts}
+    times = {
+        "scheduled": event.schedule_ts,
+        "fired": event.fired_ts,
+        "cancelled": event.cancelled_ts,
+    }
     time_ms = times.get(by)
     parts = [
         format_time(event.published_ts if time_ms is None else time_ms),

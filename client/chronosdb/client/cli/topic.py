@@ -67,7 +67,8 @@ def topic() -> None:
     callback=parsed_by(_parse_setting),
     help="Override a node default for this topic: max_attempts=3, ack_timeout_ms=5m, backoff_ms,"
     " backoff_max_ms, dedup_window_ms=3d, retention=7d, retention_bytes=10GB,"
-    " max_delay_ms=30d, max_pending=1000000, cleanup=compact, tombstone_ms=1d. Repeatable.",
+    " max_delay_ms=30d, max_pending=1000000, cleanup=compact, tombstone_ms=1d,"
+    " protected=true. Repeatable.",
 )
 @pass_app
 def create(app: App, /, name: str, partitions: int, settings: _Settings, **safety: Any) -> None:
@@ -90,7 +91,7 @@ def create(app: App, /, name: str, partitions: int, settings: _Settings, **safet
     callback=parsed_by(_parse_setting),
     help="Change a setting: retention=30d, retention_bytes=10GB, max_attempts=3, ack_timeout_ms=5m,"
     " backoff_ms, backoff_max_ms, dedup_window_ms, max_delay_ms, max_pending, replication,"
-    " min_insync, acks=all. Repeatable.",
+    " min_insync, acks=all, protected=true. Repeatable.",
 )
 @click.option(
     "--reset", metavar="NAME", multiple=True, help="Reset a setting to its default value."
@@ -133,7 +134,10 @@ def show(app: App, name: str) -> None:
 @yes_option
 @pass_app
 def delete(app: App, name: str, yes: bool) -> None:
-    """Permanently delete a topic with its groups, schedules and events."""
+    """Permanently delete a topic with its groups, schedules and events.
+
+    A topic with the setting protected=true is not deleted.
+    """
     confirm(f'Permanently delete topic "{name}" with its groups, schedules and events?', yes=yes)
     app.run(lambda db: db.delete_topic(name))
     if app.json:

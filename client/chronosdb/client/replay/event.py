@@ -35,7 +35,7 @@ class ReplayChunk:
         self.partition = partition
         self.batch = ReadBatch(message.batch)
         count = self.batch.count
-        known = count if by == "fired" else 0
+        known = count if by in {"fired", "cancelled"} else 0
         self.offsets = checked_column("offsets", message.offsets, count)
         self.published = checked_column("published", message.published, count)
         self.positions = checked_column("positions", message.positions, known)
@@ -46,12 +46,18 @@ class ReplayChunk:
         )
         self.due = checked_column("due", memoryview(message.due), count if message.due else 0)
         #: The timestamps used for merging and pacing.
-        self.times = {"scheduled": self.batch.due, "fired": self.fired}.get(by, self.published)
+        self.times = self.batch.due if by == "scheduled" else self.fired or self.published
+
+    def time_by(self, by: ReplayBy, index: int) -> int | None:
+        """Return the time that orders an event, or None if the replay has another order."""
+        return self.times[index] if by == self.by else None
 
     def place_after(self, index: int, first: m.ReplayPlace) -> m.ReplayPlace:
         """Return the point from which a replay resumes after the event at `index` of this batch."""
         if self.by == "scheduled":
             at, offset = self.batch.due[index], self.offsets[index]
+        elif self.by == "cancelled":
+            at, offset = self.times[index], self.positions[index]
         else:
             column = self.positions if self.by == "fired" else self.offsets
             at, offset = column[index] + 1, 0
@@ -62,7 +68,8 @@ class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
     """An event returned by `Client.replay`. It needs no ack.
 
     For a rescheduled event, `schedule_ts` depends on the replay's order: it is the due time when
-    the replay began (by="scheduled"), the final one (by="fired"), or else the original one.
+    the replay began (by="scheduled"), the final one (by="fired" or "cancelled"), or else the
+    original one.
     """
 
     _options: ReplayOptions
@@ -93,12 +100,17 @@ class ReplayedEvent(EventView[ReplayChunk], eq=False, gc=False):
     @property
     def fired_ts(self) -> int | None:
         """The time at which the event fired, in epoch ms; None unless by="fired"."""
-        return self._chunk.fired[self._index] if self._chunk.fired else None
+        return self._chunk.time_by("fired", self._index)
+
+    @property
+    def cancelled_ts(self) -> int | None:
+        """The time at which the event was cancelled, in epoch ms; None unless by="cancelled"."""
+        return self._chunk.time_by("cancelled", self._index)
 
     @property
     def position(self) -> int | None:
         """The event's index in its partition's delivery order; None unless by="fired"."""
-        return self._chunk.positions[self._index] if self._chunk.positions else None
+        return self._chunk.positions[self._index] if self._chunk.by == "fired" else None
 
     @property
     def token(self) -> bytes:

@@ -188,6 +188,8 @@ class Source:
         """
         assert self.closed
         assert not self._chunks
+        if self._options.by == "cancelled":
+            connection.require(m.RestoreCancelled.level, "a replay by cancel time")
         self._connection, self._stream = connection, self._next_stream()
         self._granted, self._unsent_credits = self._ahead_bytes if ahead else 0, 0
         connection.bind_replay(self._stream, self._receive)

@@ -200,6 +200,7 @@ class SyncClient(SyncWrapper[Client]):
     count_pending = blocking(Client.count_pending)
     cancel = blocking(Client.cancel)
     cancel_where = blocking(Client.cancel_where)
+    restore_cancelled = blocking(Client.restore_cancelled)
     reschedule = blocking(Client.reschedule)
     replay = streaming(Client.replay)
     groups = blocking(Client.groups)

@@ -8,10 +8,12 @@ from __future__ import annotations
 
 from typing import Annotated, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, Struct
 
-from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES, MAX_PAGE_ROWS
+from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES, MAX_PAGE_ROWS, MAX_TIME_MS, MIN_TIME_MS
 from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Key, Millis, PartitionRequest
+from chronosdb.wire.messages.events import RequestToken
+from chronosdb.wire.messages.replay import ReplayPlace
 
 #: (schedule_ts, offset).
 Place: TypeAlias = tuple[Millis, Count]
@@ -83,10 +85,14 @@ class Change(PartitionRequest[Changed], frozen=True, array_like=True, tag=28):
 
 
 class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):
-    """The number of events cancelled, and the cursor `next` to continue from (None if done)."""
+    """The number of events cancelled, and the cursor `next` to continue from (None if done).
+
+    `now_ms` is the time in the partition's log when the node answered. Nodes before 0.4.0 send none.
+    """
 
     count: Count
     next: Place | None
+    now_ms: Millis | None = None
 
 
 class CancelWhere(PartitionRequest[CancelledWhere], frozen=True, array_like=True, tag=37):
@@ -98,3 +104,53 @@ class CancelWhere(PartitionRequest[CancelledWhere], frozen=True, array_like=True
     after: Place | None
     limit: PageRows
     dry_run: bool
+
+
+class RestoreCounts(Struct, frozen=True, array_like=True):
+    """How many cancelled events are pending again, and how many were left alone for each reason."""
+
+    restored: Count = 0
+    overdue: Count = 0
+    replaced: Count = 0
+    id_in_use: Count = 0
+    erased: Count = 0
+    expired: Count = 0
+    #: Cancelled before the dedup window.
+    forgotten: Count = 0
+
+
+class Restored(Answer, frozen=True, array_like=True, tag=346):
+    """The outcome of a page, and the cursor `next` to continue from (None if done).
+
+    `searched_from_ms` is the time of the log's first record, if retention has cut off the period.
+    """
+
+    counts: RestoreCounts
+    searched_from_ms: Millis | None
+    next: ReplayPlace | None
+
+
+class RestoreCancelled(PartitionRequest[Restored], frozen=True, array_like=True, tag=345):
+    """Publish again a page of the events that were cancelled in [since_ms, until_ms).
+
+    Events whose due time has passed are included only with `overdue`. Each page needs a new `token`,
+    by which a repeated request gets its original count.
+    """
+
+    level = 3
+    feature = "restoring cancelled events"
+
+    since_ms: Millis
+    until_ms: Millis
+    start_ms: Millis
+    end_ms: Millis
+    key: Key | None
+    overdue: bool
+    dry_run: bool
+    after: ReplayPlace | None
+    token: RequestToken
+
+    @property
+    def has_filter(self) -> bool:
+        """Whether it selects by key or due time, which erased and deleted events do not have."""
+        return self.key is not None or self.start_ms > MIN_TIME_MS or self.end_ms <= MAX_TIME_MS

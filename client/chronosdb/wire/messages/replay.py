@@ -33,7 +33,7 @@ from chronosdb.wire.messages.base import (
 StreamId: TypeAlias = Annotated[int, Meta(ge=0, lt=2**32)]
 #: Bytes of event batches.
 ReplayBytes: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_REPLAY_BYTES)]
-ReplayBy: TypeAlias = Literal["offset", "published", "fired", "scheduled"]
+ReplayBy: TypeAlias = Literal["offset", "published", "fired", "scheduled", "cancelled"]
 
 #: The `ReplayPlace.until` of a stream that follows new commits.
 NO_CUT: Final = -1
@@ -50,6 +50,7 @@ class ReplayPlace(Struct, frozen=True, array_like=True):
     "offset", "published"  next event's offset           0           an offset
     "fired"                next event's position         0           a position
     "scheduled"            previous event's schedule_ts  its offset  a location in the log
+    "cancelled"            previous event's cancel time  its mark    a location in the log
 
     A position is an event's sequence number in firing order. `until` is the committed end of the
     partition when the replay began, or NO_CUT if no end is fixed. `topic` is an id that tells a
@@ -97,10 +98,11 @@ class Replayed(Message, frozen=True, array_like=True, tag=42):
     """A batch of replayed events. Its size in bytes counts against the flow-control credit.
 
     `offsets` and `published` (epoch ms) hold one i64 per event. A replay in firing order also fills
-    `positions` (sequence numbers in that order) and `fired` (epoch ms).
+    `positions` (sequence numbers in that order) and `fired` (epoch ms). A replay by "cancelled" fills
+    them with each cancellation's mark, which only orders it, and its time.
 
-    `batch` has a rescheduled event's new due time only in a replay by "scheduled" or "fired". In
-    the other orders, `due` holds each event's latest due time (i64), or is empty if none differs.
+    `batch` has a rescheduled event's new due time unless the order is "offset" or "published". In
+    those, `due` holds each event's latest due time (i64), or is empty if none differs.
     `states` holds one index into `REPLAYED_STATES` per event. Older nodes send neither column.
     """
 

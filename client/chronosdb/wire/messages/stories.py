@@ -179,6 +179,8 @@ class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
 
     count: Count
     next: WithdrawPlace | None
+    #: As in `CancelledWhere`; None for a page of fired events.
+    now_ms: Millis | None = None
 
 
 class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=True, tag=337):

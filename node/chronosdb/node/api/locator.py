@@ -30,7 +30,7 @@ from chronosdb.node.peers.fanout_messages import EventsFound, FindEvents
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
 from chronosdb.wire.effects import Effects, Verb
-from chronosdb.wire.errors import ChronosError
+from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.routing import IdSearch
 
 logger = logging.getLogger(__name__)
@@ -126,6 +126,17 @@ class Locator:
                 topic, found.unknown, "a publish that repeats an ended event is not reported"
             )
         return dropped
+
+    async def known_at_home(self, topic: TopicInfo, batch: EventBatch, rows: list[int]) -> set[int]:
+        """Return the rows whose home partition has an event with their id and key.
+
+        Raises:
+            Overloaded: a partition did not answer.
+        """
+        found = await self._at_home(topic, batch, rows, set())
+        if found.unknown:
+            raise Overloaded(f"cannot search all partitions of topic {topic.name!r}; try again")
+        return {row for row, _ in found.places}
 
     async def _at_home(
         self, topic: TopicInfo, batch: EventBatch, rows: list[int], silent: set[str]

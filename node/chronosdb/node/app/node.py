@@ -17,6 +17,7 @@ from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.kafka_transactions import KafkaTransactions
 from chronosdb.node.api.locator import Locator
+from chronosdb.node.api.restoring import Restorer
 from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.transactions import Transactions
@@ -388,6 +389,7 @@ class Node:
         offsets = OffsetStore(broker, metadata, fanout, consumers, coordinator)
         stories = Stories(broker, consumers, env.clock)
         withdrawer = Withdrawer(broker, consumers, stories)
+        Restorer(broker, metadata, locator).serve()
         return Backend(
             broker,
             metadata,

@@ -69,6 +69,7 @@ def default_settings(defaults: PartitionDefaults, replication: int) -> dict[str,
         "retention_bytes": defaults.retention.nbytes,
         "cleanup": 0,
         "tombstone_ms": defaults.retention.tombstone_ms,
+        "protected": 0,
         "timestamp_type": 0,
         "retention_ignores_offsets": 0,
     }

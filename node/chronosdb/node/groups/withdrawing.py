@@ -101,7 +101,7 @@ class Withdrawer:
             leader, wanted, after, request.limit, dry_run=request.dry_run
         )
         following = (True, 0, leader.committer.end_position) if place is None else (False, *place)
-        return m.WithdrawnWhere(NO_REQUEST, count, following)
+        return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms)
 
     def _first_unsettled(self, leader: Partition) -> int:
         first, groups = leader.state.trimmed_position, leader.state.groups

@@ -99,6 +99,8 @@ class Partition:
     ) -> None:
         self.id = identity
         self._acks = Acks(options.acks)
+        self._clock = env.clock
+        self.dedup_window_ms = options.dedup_window_ms
         self.state = state
         name = f"{identity.topic}/{identity.partition}"
         self.events = Fetcher(env.threads, identity.log_id, state, reads)
@@ -174,6 +176,11 @@ class Partition:
         self.committer.submit(proposals.begin_epoch(node_id, epoch, outcome))
 
     @property
+    def now_ms(self) -> int:
+        """The log's time: the node's clock, unless that is behind the last record."""
+        return max(self._clock.now_ms(), self._log.last_ts_ms)
+
+    @property
     def log_bytes(self) -> int:
         """The size of the partition's log, in bytes."""
         return self._log.end_lsn - self._log.start_lsn
@@ -189,6 +196,7 @@ class Partition:
     def reconfigure(self, options: CommitOptions, retention: RetentionLimits) -> None:
         """Apply changed topic settings while serving."""
         self._acks = Acks(options.acks)
+        self.dedup_window_ms = options.dedup_window_ms
         limits = Limits(self.id.topic, options.max_delay_ms, options.max_pending)
         self.committer.reconfigure(options, limits)
         self.trimmer.reconfigure(retention, options.dedup_window_ms)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.partition.history import History
+from chronosdb.node.replay.cancel_scan import CancelScan
 from chronosdb.node.replay.compacted_scan import CompactedScan
 from chronosdb.node.replay.key_scan import KeyScan
 from chronosdb.node.replay.scans import UNBOUNDED, FireScan, PublishScan, RangeScan, Scan, Span
@@ -41,6 +42,11 @@ def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayP
         start_ms = MIN_TIME_MS if request.start is None else request.start
         after = (start_ms, _NO_OFFSET) if place is None else (place.at, place.offset)
         return m.ReplayPlace(until, *after, topic_id)
+    if request.by == "cancelled":
+        at_ms, mark = _first_mark(history, request) if place is None else (place.at, place.offset)
+        if mark < history.log.start_lsn:
+            raise deleted_error(history, name)
+        return m.ReplayPlace(until, at_ms, mark, topic_id)
     first = _first(history, request)
     at = first if place is None else place.at
     # A place beyond the end refers to lost data. Resuming there would skip new events.
@@ -57,6 +63,8 @@ def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan
         UNBOUNDED if request.end is None else request.end,
     )
     stop = UNBOUNDED if place.until == NO_CUT else place.until
+    if request.by == "cancelled":
+        return CancelScan(history, place, stop, span, follows=request.follow)
     if request.by == "offset":
         stop, span = min(stop, span.end_ms), Span(MIN_TIME_MS, UNBOUNDED)
 
@@ -99,7 +107,7 @@ def _cut(history: History, request: m.Replay) -> int:
 
 def _committed(history: History, request: m.Replay) -> int:
     match request.by:
-        case "scheduled":
+        case "scheduled" | "cancelled":
             return history.end_lsn
         case "fired":
             return history.end_position
@@ -112,6 +120,13 @@ def _oldest(history: History, request: m.Replay) -> int:
         return 0
     oldest = history.oldest()
     return oldest.position if request.by == "fired" else oldest.offset
+
+
+def _first_mark(history: History, request: m.Replay) -> tuple[int, int]:
+    """Return the time and the mark from which a new replay looks for cancellations."""
+    start_ms = MIN_TIME_MS if request.start is None else request.start
+    record = history.since(start_ms)
+    return start_ms, history.end_lsn if record is None else min(record.lsn, history.end_lsn)
 
 
 def _first(history: History, request: m.Replay) -> int:

@@ -39,7 +39,7 @@ class Rows(NamedTuple):
     offsets: Int64s
     #: Each event's latest due time; None to use the published due times.
     due_ms: Int64s | None = None
-    #: None if the scan has no positions.
+    #: None if the scan has no positions. A scan of cancellations has their marks and times here.
     positions: Int64s | None = None
     #: Each event's fire time, if the scan has positions.
     fired_ms: Int64s | None = None

@@ -17,7 +17,7 @@ from chronosdb.node.partition.history import History
 from chronosdb.node.replay.opening import deleted_error, first_place, scan_from
 from chronosdb.node.replay.reader import ReplayReader, Selection
 from chronosdb.node.replay.scans import Rows, Scan
-from chronosdb.node.replay.states import due_column, state_column
+from chronosdb.node.replay.states import due_column, latest_dues, state_column
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.budget import Budget, Share
 from chronosdb.node.runtime.loop_reads import patiently
@@ -295,10 +295,12 @@ class _FollowerStream(_Stream):
 def _frame(stream: int, history: History, rows: Rows, page: Selection) -> m.Replayed:
     chosen, batch = page.chosen, page.events.batch
     offsets, due = rows.offsets[chosen], b""
-    if rows.due_ms is None:
+    if rows.due_ms is not None:
+        batch = batch.with_due(rows.due_ms[chosen].tobytes())
+    elif rows.positions is None:
         due = due_column(history, offsets, batch)
     else:
-        batch = batch.with_due(rows.due_ms[chosen].tobytes())
+        batch = batch.with_due(latest_dues(history, offsets, batch))
     positions = fired = b""
     if rows.positions is not None and rows.fired_ms is not None:
         positions = rows.positions[chosen].tobytes()
@@ -310,6 +312,6 @@ def _frame(stream: int, history: History, rows: Rows, page: Selection) -> m.Repl
         memoryview(positions),
         memoryview(fired),
         memoryview(batch.blob),
-        state_column(history, offsets, in_publish_order=rows.due_ms is None),
+        state_column(history, offsets, in_publish_order=rows.due_ms is None and not positions),
         due,
     )

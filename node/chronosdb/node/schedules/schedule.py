@@ -7,6 +7,7 @@ of different generations.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from functools import cached_property, lru_cache
 from itertools import takewhile
 from typing import Final, cast
@@ -148,6 +149,16 @@ class Plan:
 @lru_cache(maxsize=16_384)
 def _first_by_cron(timetable: m.Timetable, after_ms: int) -> int | None:
     return next(rule_of(timetable, 0).after(after_ms), None)
+
+
+def is_outdated(message_id: bytes, topic: str, schedules: Mapping[str, ScheduleInfo]) -> bool:
+    """Tell whether an id is that of an occurrence whose schedule was changed or paused since."""
+    name, *numbers = message_id.decode(errors="replace").split("/")
+    if len(numbers) != 2 or not all(map(str.isdecimal, numbers)):
+        return False
+    if (info := schedules.get(name)) is None or info.topic != topic:
+        return False
+    return info.paused or numbers[0] != str(info.generation)
 
 
 def row_bytes(*fields: bytes) -> int:

@@ -50,6 +50,7 @@ SETTING_LEVELS: Final[Mapping[str, FeatureLevel]] = {
     "cleanup": FeatureLevel.V2,
     "tombstone_ms": FeatureLevel.V2,
     **dict.fromkeys(KAFKA_SETTINGS, FeatureLevel.V2),
+    "protected": FeatureLevel.V3,
 }
 
 

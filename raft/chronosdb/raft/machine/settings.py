@@ -91,6 +91,8 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
         # What removes fired events: 0 retention, 1 compaction, 2 both.
         "cleanup": Bounds(0, 2),
         "tombstone_ms": Bounds(0),
+        # 1 refuses the topic's deletion.
+        "protected": Bounds(0, 1),
         **KAFKA_SETTINGS,
     }
 )

@@ -128,6 +128,11 @@ class Topics:
         topic = self._topics.get(c.name)
         if topic is None or c.id not in {0, topic.id}:
             return missing_topic(c.name)
+        if topic.settings.get("protected"):
+            return Result(
+                Status.CONFLICT,
+                f"topic {c.name!r} is protected; to delete it, first clear its setting `protected`",
+            )
         del self._topics[c.name]
         self._partition_count -= topic.partitions
         self._view = None

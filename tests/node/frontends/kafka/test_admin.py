@@ -133,6 +133,20 @@ async def test_only_native_consumers_prevent_the_deletion_of_a_topic(clock):
         assert (await delete()).error_code is ErrorCode.none
 
 
+async def test_a_protected_topic_is_deleted_only_after_the_setting_is_cleared(clock):
+    async with kafka_broker(clock) as (_, db, raw):
+
+        async def delete():
+            return (await raw.request("delete_topics", 5, topic_names=["t"])).responses[0]
+
+        await db.update_topic("t", protected=True)
+        refusal = await delete()
+        assert refusal.error_code is ErrorCode.policy_violation
+        assert "is protected" in refusal.error_message
+        await db.update_topic("t", protected="false")
+        assert (await delete()).error_code is ErrorCode.none
+
+
 async def test_every_replica_reports_its_size(clock):
     async with kafka_cluster(clock) as nodes:
         raw = await RawKafka.connect(nodes.any)

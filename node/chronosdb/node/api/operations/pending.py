@@ -77,6 +77,30 @@ class PendingOperations(BaseSession):
         )
         return await self._on_leader(request)
 
+    @operation(Action.CHANGE, on_topic, m.RestoreCancelled, audited=True)
+    async def restore_cancelled(
+        self,
+        topic: str,
+        partition: int,
+        *,
+        since_ms: int,
+        until_ms: int,
+        start_ms: int,
+        end_ms: int,
+        key: bytes | None = None,
+        overdue: bool = False,
+        dry_run: bool = False,
+        after: m.ReplayPlace | None = None,
+        token: bytes,
+    ) -> m.Restored:
+        """Make a page of the events cancelled in [since_ms, until_ms) pending again."""
+        self._require(m.RestoreCancelled)
+        selection = since_ms, until_ms, start_ms, end_ms, key
+        request = m.RestoreCancelled(
+            NO_REQUEST, topic, partition, *selection, overdue, dry_run, after, token
+        )
+        return await self._on_leader(request)
+
     @operation(Action.CHANGE, on_topic, RescheduleWhere, audited=True)
     async def reschedule_where(
         self,
@@ -117,7 +141,7 @@ async def _cancel(leader: Partition, request: m.CancelWhere) -> m.CancelledWhere
     done = await pending.cancel(
         leader, wanted, request.after, request.limit, dry_run=request.dry_run
     )
-    return m.CancelledWhere(NO_REQUEST, *done)
+    return m.CancelledWhere(NO_REQUEST, *done, leader.now_ms)
 
 
 async def _reschedule(leader: Partition, request: RescheduleWhere) -> RescheduledWhere:

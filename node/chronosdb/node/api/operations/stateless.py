@@ -60,4 +60,6 @@ class StatelessOperations(BaseSession):
     @operation(Action.READ, _topic, m.Replay)
     async def read_replay(self, request: m.Replay) -> ReplayPage:
         """Return about `request.credit` bytes of a replay that does not follow new events."""
+        if request.by == "cancelled":
+            self._require(m.RestoreCancelled, "a replay by cancel time")
         return cast("ReplayPage", await self._router.call(request))

@@ -5,12 +5,15 @@ Every partition is asked, even for one key; see `chronosdb.wire.routing`.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from functools import partial
 from typing import Any, Final
 
+import trio
 from msgspec.structs import asdict
 
+from chronosdb.client.restoring import CancelPeriod, Overdue, add_page, check_no_overdue
+from chronosdb.client.results import RestoreResult
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
@@ -30,18 +33,21 @@ from chronosdb.node.frontends.http.models import (
     column_fields,
     event_fields,
     rows_with,
+    time_ms,
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.pending import Place
+from chronosdb.wire.messages.replay import ReplayPlace
 from chronosdb.wire.messages.stories import WithdrawPlace
 
 routes: Final = Routes("Events")
 
 _LISTING: Final = Listing[Place](Place)
 _WITHDRAWING: Final = Listing[WithdrawPlace](WithdrawPlace)
+_RESTORING: Final = Listing[ReplayPlace](ReplayPlace)
 _MOVES_PER_PAGE: Final = 256
 
 
@@ -74,6 +80,36 @@ class BulkCancellation(Selection):
 
     queued: bool = False
     retries: bool = False
+
+
+class Cancelled(Affected, kw_only=True):
+    """The events cancelled. To undo this request, restore with `since` and `until`."""
+
+    since: int | None = None
+    until: int | None = None
+
+
+class Restoration(TimeRange):
+    """The events cancelled in [since, until), optionally of one key, or due in [start, end).
+
+    If some are overdue by now, `overdue` must say whether to deliver them at once or skip them.
+    """
+
+    since: Time
+    until: Time | None = None
+    overdue: Overdue | None = None
+    dry_run: bool = False
+    cursor: Cursor = ""
+
+
+class Restored(Affected, kw_only=True):
+    """The events restored, and those `skipped`, which `left_alone` counts by reason.
+
+    `searched_from` is the time at which the log begins, if retention has cut off the period.
+    """
+
+    left_alone: dict[str, int]
+    searched_from: int | None
 
 
 class Move(Selection):
@@ -133,33 +169,86 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
 
 
 @routes.post("/topics/{topic}/cancel")
-async def cancel_events(call: Call, topic: Name, body: BulkCancellation) -> Affected:
+async def cancel_events(call: Call, topic: Name, body: BulkCancellation) -> Cancelled:
     """Cancel the matching pending events. With `dry_run`, only count them."""
     return await _cancel(call, topic, body, queued=body.queued, retries=body.retries)
 
 
 async def _cancel(
     call: Call, topic: str, body: Selection, *, queued: bool = False, retries: bool = False
-) -> Affected:
-    partitions, result = await call.partitions(Action.CHANGE, topic), Affected()
+) -> Cancelled:
+    partitions, result = await call.partitions(Action.CHANGE, topic), Cancelled()
+    period, began_s = CancelPeriod(), trio.current_time()
     options = _where(call, body) | {"limit": limits.MAX_PAGE_ROWS, "dry_run": body.dry_run}
 
     async def cancel(partition: int, after: Place | None) -> Place | None:
         done = await call.session.cancel_where(topic, partition, **options, after=after)
         result.count += done.count
+        period.include(done, began_s)
         return done.next
 
     async def withdraw(partition: int, after: WithdrawPlace | None) -> WithdrawPlace | None:
         method = call.session.withdraw_retries_where if retries else call.session.withdraw_where
         done = await method(topic, partition, **options, after=after)
         result.count += done.count
+        period.include(done, began_s)
         return done.next
 
     if queued or retries:
         result.stop_at(await _WITHDRAWING.walk(call, partitions, withdraw, body.cursor))
     else:
         result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
+    if not body.dry_run:
+        result.since, result.until = period.since_ms, period.until_ms
     return result
+
+
+@routes.post("/topics/{topic}/restore")
+async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored:
+    """Make cancelled events pending again, within the dedup window. With `dry_run`, only count them.
+
+    They keep their ids, keys, content, due times and expiry. It is safe to repeat.
+    """
+    partitions, now_ms = await call.partitions(Action.CHANGE, topic), call.now_ms()
+    until_ms = time_ms("until", body.until, now_ms, bound=True)
+    where = _where(call, body) | {
+        "since_ms": time_ms("since", body.since, now_ms, bound=True),
+        "until_ms": limits.MAX_TIME_MS + 1 if until_ms is None else until_ms,
+    }
+
+    async def run(**options: bool) -> tuple[RestoreResult, str | None]:
+        result, tokens = (
+            RestoreResult(),
+            defaultdict[int, bytes](partial(call.random.randbytes, 16)),
+        )
+
+        async def restore(partition: int, after: ReplayPlace | None) -> ReplayPlace | None:
+            nonlocal result
+            page = await call.session.restore_cancelled(
+                topic, partition, **where, **options, after=after, token=tokens[partition]
+            )
+            result = add_page(result, page)
+            del tokens[partition]  # Only a retry of this page may have the same one.
+            return page.next
+
+        cursor = await _RESTORING.walk(call, partitions, restore, body.cursor)
+        return result, cursor
+
+    if body.overdue is None and not body.dry_run:
+        counted, cursor = await run(overdue=False, dry_run=True)
+        check_no_overdue(counted)
+        if cursor is not None:
+            raise InvalidArgument(
+                "nothing was restored: there are too many events to look for overdue ones first, so"
+                ' set overdue to "deliver" or "skip"'
+            )
+    with_overdue = body.overdue == "deliver" or (body.overdue is None and not body.dry_run)
+    result, cursor = await run(overdue=with_overdue, dry_run=body.dry_run)
+    left = asdict(result)
+    count, searched_from = left.pop("restored"), left.pop("searched_from")
+    restored = Restored(count, sum(left.values()), left_alone=left, searched_from=searched_from)
+    restored.stop_at(cursor)
+    return restored
 
 
 @routes.post("/topics/{topic}/reschedule")
@@ -171,7 +260,8 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     due = new_due_ms(body.at, body.after, now_ms := call.now_ms())
     target, (start, end) = now_ms if due is None else due, body.bounds(now_ms)
     if body.dry_run:
-        return Moved(**asdict(await _cancel(call, topic, body)), schedule_ts=target)
+        found = await _cancel(call, topic, body)
+        return Moved(found.count, more=found.more, next=found.next, schedule_ts=target)
     partitions, result = await call.partitions(Action.CHANGE, topic), Moved(schedule_ts=target)
 
     async def move(partition: int, after: Place | None) -> Place | None:

@@ -58,9 +58,13 @@ class ReplayQuery(TimeRange):
 
 
 class ReplayedEvent(Event):
-    """A stored event with its latest due time. `fired_ts` is null unless the order is "fired"."""
+    """A stored event with its latest due time. `fired_ts` is null unless the order is "fired".
+
+    Likewise, `cancelled_ts` needs the order "cancelled".
+    """
 
     fired_ts: int | None
+    cancelled_ts: int | None
 
 
 class ReplayedPage(Output):
@@ -156,5 +160,6 @@ def _event(events: ReplayChunk, batch: EventBatch, i: int, max_payload: int) -> 
         partition=events.partition,
         offset=events.offsets[i],
         published_ts=events.published[i],
-        fired_ts=events.fired[i] if events.fired else None,
+        fired_ts=events.time_by("fired", i),
+        cancelled_ts=events.time_by("cancelled", i),
     )

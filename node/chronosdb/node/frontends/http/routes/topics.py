@@ -21,7 +21,7 @@ from chronosdb.wire.errors import InvalidArgument
 
 routes: Final = Routes("Topics")
 
-_Setting: TypeAlias = m.Millis | Annotated[str, Meta(max_length=128)]
+_Setting: TypeAlias = m.Millis | bool | Annotated[str, Meta(max_length=128)]
 
 
 class NewTopic(Input):
@@ -72,7 +72,7 @@ async def update_topic(call: Call, topic: Name, body: TopicChange) -> m.TopicInf
 
 @routes.delete("/topics/{topic}")
 async def delete_topic(call: Call, topic: Name) -> None:
-    """Delete a topic that has no consumers, with its events, groups and schedules."""
+    """Delete a topic that is not `protected` and has no consumers, with its events, groups and schedules."""
     await call.session.delete_topic(topic)
 
 

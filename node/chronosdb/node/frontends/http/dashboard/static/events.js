@@ -1,4 +1,4 @@
-// Lists and searches events, shows one, and cancels, reschedules or fires them.
+// Lists and searches events, shows one, and cancels, restores, reschedules or fires them.
 
 import { eachTopic, get, nullIf, overview, path, query, request, topicIn } from "./api.js";
 import {
@@ -14,6 +14,7 @@ import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
 import { content, inputTime, moment, plural } from "./format.js";
 import { dueTime, publishButton, timeFields } from "./publish.js";
+import { noteCancel, restoreButton, undoNotice } from "./restore.js";
 import { eachRow, selectable } from "./selection.js";
 import { stateBadge, story } from "./story.js";
 import { dueOn } from "./timeline.js";
@@ -68,8 +69,27 @@ const CANCEL = {
   verb: "Cancel",
   done: "Cancelled",
   isFinal: true,
-  effect: "A cancelled event never fires. This cannot be undone.",
+  effect: "A cancelled event does not fire. It can be restored during the deduplication window.",
 };
+const STATES = {
+  pending: {
+    time: "Due",
+    intro:
+      "Pending events in order of due time. A search by id also finds fired and cancelled ones.",
+  },
+  fired: {
+    time: "Fired",
+    intro: "Fired events, newest first. Open one to see what each group did with it.",
+    order: { by: "fired", newest_first: true },
+  },
+  cancelled: {
+    time: "Cancelled",
+    intro: "Cancelled events, in the order of their cancellation. Choose a period to restore them.",
+    order: { by: "cancelled" },
+  },
+};
+
+const stateOf = (params) => (Object.hasOwn(STATES, params.state) ? params.state : "pending");
 
 const targetOf = (topic, event, options) =>
   path`/topics/${topic}/event` +
@@ -82,12 +102,11 @@ export async function events(params) {
   return [
     heading(
       "Events",
-      params.state === "fired"
-        ? "Fired events, newest first. Open one to see what each group did with it."
-        : "Pending events in order of due time. A search by id also finds fired and cancelled ones.",
+      STATES[stateOf(params)].intro,
       button("Refresh", refresh),
       publishButton(data.topics, params.topic),
     ),
+    undoNotice(),
     filters(data.topics, params),
     await results(data, params).catch(failure),
   ];
@@ -107,7 +126,7 @@ function filters(topics, params) {
       start: bound(fields, "start"),
       end: bound(fields, "end"),
     });
-  const verb = params.state === "fired" ? "Fired" : "Due";
+  const verb = STATES[stateOf(params)].time;
   const timeInput = (name) =>
     h("input", { name, type: "datetime-local", step: 1, value: inputTime(params[name]) });
   return h(
@@ -121,6 +140,7 @@ function filters(topics, params) {
         [
           ["", "Pending"],
           ["fired", "Fired"],
+          ["cancelled", "Cancelled"],
         ],
         params.state,
       ),
@@ -176,7 +196,8 @@ async function findById({ topics }, params) {
 }
 
 async function list({ axes, topics }, params) {
-  const isFired = params.state === "fired";
+  const state = stateOf(params);
+  const { order } = STATES[state];
   const contains = params.by === "text" ? params.q : undefined;
   const filter = {
     start: params.start && Number(params.start),
@@ -186,17 +207,17 @@ async function list({ axes, topics }, params) {
   if ([filter.start, filter.end].some(Number.isNaN))
     throw new Error("The start and end in the URL must be epoch milliseconds.");
   const countOf = (topic) =>
-    isFired || (contains && topic.pending) ? undefined : knownCount(axes, topic, filter);
+    order || (contains && topic.pending) ? undefined : knownCount(axes, topic, filter);
   const known = new Map(topics.map((topic) => [topic.name, countOf(topic)]));
   const names = params.topic
     ? [params.topic]
     : [...known.keys()].filter(
-        (name) => known.get(name) !== 0 && !(isFired && name.endsWith(".dlq")),
+        (name) => known.get(name) !== 0 && !(order && name.endsWith(".dlq")),
       );
   const found = await eachTopic(names, async (topic) => {
-    const page = await get(path`/topics/${topic}/${isFired ? "replay" : "events"}`, {
+    const page = await get(path`/topics/${topic}/${order ? "replay" : "events"}`, {
       ...filter,
-      ...(isFired && { by: "fired", newest_first: true }),
+      ...order,
       contains,
       cursor: params.cursor,
       limit: params.topic ? 50 : 5,
@@ -211,9 +232,12 @@ async function list({ axes, topics }, params) {
     return card(
       [topic, " ", count > 0 && muted(plural(count, "event"))],
       // A bulk change cannot select by text, so it would reach events that are not listed.
-      !isFired && !contains && bulkActions(topic, filter),
+      !contains && { pending: bulkActions, cancelled: restoreAll }[state]?.(topic, filter),
       page.events.length
-        ? (isFired ? firedTable : pendingTable)(topic, page.events)
+        ? { pending: pendingTable, fired: firedTable, cancelled: cancelledTable }[state](
+            topic,
+            page.events,
+          )
         : h("div.idle", {}, "No match so far. The search continues on the next page."),
       more,
     );
@@ -223,12 +247,12 @@ async function list({ axes, topics }, params) {
     found.rows.length
       ? found.rows
       : empty(
-          `No ${isFired ? "fired" : "pending"} events match`,
+          `No ${state} events match`,
           "Try a wider time range or another topic.",
-          linkButton(`Look among ${isFired ? "pending" : "fired"} events`, "events", {
+          linkButton(`Look among ${order ? "pending" : "fired"} events`, "events", {
             ...params,
             cursor: null,
-            state: isFired ? null : "fired",
+            state: order ? null : "fired",
           }),
         ),
   ];
@@ -260,6 +284,21 @@ const firedTable = (topic, rows) =>
     (ticked) =>
       withdrawButton("Withdraw selected", topic, `The selected events in ${topic}`, ticked),
   );
+
+const cancelledTable = (topic, rows) =>
+  table(rows, columns(topic, ["Cancelled", (event) => time(event.cancelled_ts)]));
+
+function restoreAll(topic, { start, end, key }) {
+  const subject = [
+    `All cancelled events in ${topic}`,
+    key && `with key ${key}`,
+    start && `cancelled from ${moment(start)}`,
+    end && `cancelled before ${moment(end)}`,
+  ]
+    .filter(Boolean)
+    .join("\n");
+  return start && restoreButton("Restore all", topic, subject, { since: start, until: end, key });
+}
 
 /** Return a button that withdraws the `chosen` events, and with `retries` stops their retries. */
 const withdrawButton = (label, topic, subject, chosen, retries = false) =>
@@ -343,13 +382,15 @@ function bulkActions(topic, filter) {
   return actions(" all", (change) => ({
     subject,
     count,
-    run(resume, fields) {
+    async run(resume, fields) {
       const when = change(fields);
-      return request("POST", route(when ? "reschedule" : "cancel"), {
+      const result = await request("POST", route(when ? "reschedule" : "cancel"), {
         ...selection,
         ...when,
         ...resume,
       });
+      if (!when) noteCancel(topic, filter, result, resume.cursor);
+      return result;
     },
   }));
 }

@@ -29,6 +29,7 @@ const SETTINGS = {
   retention_bytes: "Size of a partition's log at which they are deleted",
   cleanup: "What removes old events: delete, compact or compact,delete",
   tombstone_ms: "How long compaction keeps a tombstone",
+  protected: "Whether deleting the topic is refused: true or false",
   max_delay_ms: "How far ahead an event may be due",
   max_pending: "Pending events per partition",
   replication: "Replicas per partition",
@@ -64,6 +65,7 @@ export async function topic({ name }) {
 function shown(setting, value) {
   if (value === undefined || typeof value === "string") return value;
   if (setting === "acks") return ACKS[value];
+  if (setting === "protected") return String(Boolean(value));
   if (setting.endsWith("_ms")) return settingText(setting, value);
   return setting.endsWith("_bytes") ? size(value) : number(value);
 }

@@ -1,0 +1,68 @@
+"""Restoring cancelled events, and finding the period that undoes a bulk cancel."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final, Literal, TypeAlias, get_args
+
+import anyio
+from msgspec.structs import asdict
+
+from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.results import RestoreResult
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Conflict
+
+Overdue: TypeAlias = Literal["deliver", "skip"]
+OVERDUE_CHOICES: Final[tuple[Overdue, ...]] = get_args(Overdue)
+
+
+@dataclass(slots=True)
+class CancelPeriod:
+    """The period, by the clocks of the partitions' logs, in which a bulk cancel took effect."""
+
+    since_ms: int | None = None
+    until_ms: int | None = None
+
+    def include(self, reply: m.CancelledWhere | m.WithdrawnWhere, sent_s: float) -> None:
+        """Add a request that was first sent at `sent_s`; an attempt's response may have been lost."""
+        if reply.now_ms is not None:
+            since_ms = reply.now_ms - int((anyio.current_time() - sent_s) * 1000) - 1
+            self.since_ms = min(since_ms, self.since_ms or since_ms)
+            self.until_ms = max(reply.now_ms + 1, self.until_ms or 0)
+
+
+def add_page(result: RestoreResult, page: m.Restored) -> RestoreResult:
+    """Return `result` with the outcome of one more page."""
+    counts = {name: getattr(result, name) + n for name, n in asdict(page.counts).items()}
+    starts = result.searched_from, page.searched_from_ms
+    return RestoreResult(**counts, searched_from=max(filter(None, starts), default=None))
+
+
+def check_no_overdue(counted: RestoreResult) -> None:
+    """Raise Conflict if a dry run has found overdue events."""
+    if counted.overdue:
+        raise Conflict(
+            f"nothing was restored, because {counted.overdue} of the"
+            f" {counted.overdue + counted.restored} events are overdue by now: set overdue to"
+            ' "deliver" to have them delivered at once, or to "skip" to leave them cancelled',
+            details={"overdue": counted.overdue, "restorable": counted.restored},
+        )
+
+
+async def restore(
+    cluster: Cluster,
+    partitions: int,
+    request: Callable[[int, m.ReplayPlace | None], m.RestoreCancelled],
+) -> RestoreResult:
+    """Send `request(partition, cursor)` for every page of every partition; add up the outcomes."""
+    result = RestoreResult()
+    for partition in range(partitions):
+        after = None
+        while True:
+            page: m.Restored = await cluster.call(request(partition, after))
+            result = add_page(result, page)
+            if (after := page.next) is None:
+                break
+    return result

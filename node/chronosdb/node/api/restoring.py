@@ -1,0 +1,138 @@
+"""Makes a partition's cancelled events pending again, one page of cancellations per request.
+
+An event can be restored while the dedup window covers its cancellation. Until then, the dedup index
+tells whether its id was used again, which is also what makes a repeated restore store nothing.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from functools import partial
+from typing import Final
+
+from chronosdb.node.api.locator import Locator
+from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.router import SCAN
+from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.stored.due import Int64s
+from chronosdb.node.partition.stored.page import fitting
+from chronosdb.node.partition.writing.restore import RestoreProposal
+from chronosdb.node.peers.fanout_messages import NO_REQUEST
+from chronosdb.node.replay.cancel_scan import Cancels, CancelScan
+from chronosdb.node.replay.opening import first_place
+from chronosdb.node.replay.scans import Span
+from chronosdb.node.replay.states import latest_dues
+from chronosdb.node.runtime.future import await_callback
+from chronosdb.node.schedules.schedule import is_outdated
+from chronosdb.wire import BatchBuilder, EventBatch, partition_for
+from chronosdb.wire import messages as m
+
+#: The events of one page, unless a single event is larger.
+_PAGE_BYTES: Final = 1024 * 1024
+
+
+class Restorer:
+    """Answers for the partitions that this node leads."""
+
+    def __init__(self, broker: Broker, metadata: Metadata, locator: Locator) -> None:
+        self._broker = broker
+        self._metadata = metadata
+        self._locator = locator
+
+    def serve(self) -> None:
+        """Register the handler of `RestoreCancelled`."""
+        self._broker.router.serve(m.RestoreCancelled, self._restore, SCAN)
+
+    async def _restore(self, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
+        history, span = leader.history(), Span(request.since_ms, request.until_ms)
+        where = request.topic, request.partition
+        replay = m.Replay(0, 0, *where, "cancelled", *span, None, False, request.after, 0)
+        start = await leader.events.in_thread(
+            partial(first_place, history, replay, leader.id.topic_id)
+        )
+        scan = CancelScan(history, start, start.until, span, follows=False)
+        found, counts = await scan.step(), Counter[str]()
+        at_ms, mark, has_ended = scan.at_ms, scan.mark, scan.has_ended
+        if len(found.offsets):
+            batch = await _read(leader, found.offsets)
+            if batch.count < len(found.offsets):
+                last, has_ended = batch.count - 1, False
+                at_ms, mark = found.times_ms.item(last), found.marks.item(last)
+            counts = await self._restore_page(leader, request, found, batch)
+        if not request.has_filter:
+            counts["forgotten"] += sum(one <= mark for one in found.deleted)
+        oldest = await leader.events.in_thread(history.oldest)
+        return m.Restored(
+            NO_REQUEST,
+            m.RestoreCounts(**counts),
+            oldest.ts_ms if oldest.lsn and oldest.ts_ms >= request.since_ms else None,
+            None if has_ended else m.ReplayPlace(start.until, at_ms, mark, start.topic),
+        )
+
+    async def _restore_page(
+        self, leader: Partition, request: m.RestoreCancelled, found: Cancels, batch: EventBatch
+    ) -> Counter[str]:
+        """Restore what can be restored of `batch`, the first events of `found`; count outcomes."""
+        offsets, ids = found.offsets[: batch.count].tolist(), batch.ids()
+        holders = await leader.read(leader.state.dedup.find, ids) or [None] * len(ids)
+        elsewhere = await self._used_at_home(leader, batch)
+        schedules, now_ms = self._metadata.view.schedules, leader.now_ms
+        window_start_ms = now_ms - leader.dedup_window_ms
+
+        def outcome(row: int) -> str | None:
+            if not leader.state.may_show(offsets[row]):
+                return None if request.has_filter else "erased"
+            due_ms, expires_ms = batch.due[row], batch.expires(row)
+            if request.key not in {None, batch.key(row)}:
+                return None
+            if not request.start_ms <= due_ms < request.end_ms:
+                return None
+            is_superseded = holders[row] != offsets[row]
+            reasons = {
+                "replaced": (is_superseded and ids[row] in found.replacing)
+                or is_outdated(ids[row], request.topic, schedules),
+                "forgotten": holders[row] is None or found.times_ms.item(row) <= window_start_ms,
+                "id_in_use": is_superseded or row in elsewhere,
+                "expired": expires_ms is not None and expires_ms <= now_ms,
+                "overdue": due_ms <= now_ms and not request.overdue,
+            }
+            return next((name for name, applies in reasons.items() if applies), "restored")
+
+        outcomes = [outcome(row) for row in range(batch.count)]
+        counts = Counter(filter(None, outcomes))
+        # A repeated request finds the ids of its first attempt in use, and gets that count again.
+        rows = {row: offsets[row] for row, one in enumerate(outcomes) if one == "restored"}
+        if not request.dry_run and (rows or counts["id_in_use"]):
+            restore = partial(RestoreProposal, batch, rows, request.token)
+            stored: int = await await_callback(lambda done: leader.committer.submit(restore(done)))
+            counts["id_in_use"] = max(0, counts["id_in_use"] + len(rows) - stored)
+            counts["restored"] = stored
+        return counts
+
+    async def _used_at_home(self, leader: Partition, batch: EventBatch) -> set[int]:
+        """Return the rows that a Kafka producer placed here, and whose home partition has the id."""
+        topic = self._broker.topic(leader.id.topic)
+        if not self._locator.may_be_displaced(topic):
+            return set()
+        rows = [
+            row
+            for row, message_id in enumerate(batch.ids())
+            if partition_for(batch.key(row), message_id, topic.partitions) != leader.id.partition
+        ]
+        return await self._locator.known_at_home(topic, batch, rows)
+
+
+async def _read(leader: Partition, offsets: Int64s) -> EventBatch:
+    """Read as many of the events as fit into one record, with their latest due times."""
+    nbytes, builder = min(_PAGE_BYTES, leader.transaction_bytes // 2), BatchBuilder()
+    is_full = False
+    while builder.count < len(offsets) and not is_full:
+        for page in await leader.events.pages(offsets[builder.count :], nbytes):
+            stop = fitting(page.batch, 0, page.batch.count, nbytes - builder.nbytes)
+            builder.add(page.batch, 0, stop)
+            if is_full := stop < page.batch.count or builder.nbytes >= nbytes:
+                break
+    batch = EventBatch(builder.build())
+    due_ms = await leader.read(latest_dues, leader.history(), offsets[: batch.count], batch)
+    return batch.with_due(due_ms)
