@@ -188,8 +188,8 @@ def cancel(
         if undo and number is None:
             app.output.note(f"some events may have been cancelled; to undo that: {undo}")
     if app.json:
-        result = {"topic": topic, "cancelled": number, "dry_run": dry_run}
-        app.output.json(result | ({"undo": undo} if undo else {}))
+        counts = {"topic": topic, "cancelled": number, "dry_run": dry_run}
+        app.output.json(counts | ({"undo": undo} if undo else {}))
         return
     app.output.text([("would cancel " if dry_run else "cancelled ") + counted(number, "event")])
     if undo:

@@ -216,7 +216,7 @@ async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored
         "until_ms": limits.MAX_TIME_MS + 1 if until_ms is None else until_ms,
     }
 
-    async def run(**options: bool) -> tuple[RestoreResult, str | None]:
+    async def run(**options: Any) -> tuple[RestoreResult, str | None]:
         result, tokens = (
             RestoreResult(),
             defaultdict[int, bytes](partial(call.random.randbytes, 16)),
