@@ -166,3 +166,12 @@ async def test_a_pause_and_a_resume_show_at_once(autojump_clock):
             await change("t", "g")
             [topic] = (await client.call(m.ReadTimeline, None)).timeline.topics
             assert topic.paused == paused
+
+
+async def test_a_new_or_deleted_topic_shows_at_once(autojump_clock):
+    async with topic_broker(autojump_clock) as (node, client), node.library() as db:
+        await client.call(m.ReadTimeline, None)
+        for change, names in ((db.create_topic, ["new", "t"]), (db.delete_topic, ["t"])):
+            await change("new")
+            timeline = (await client.call(m.ReadTimeline, None)).timeline
+            assert [topic.name for topic in timeline.topics] == names

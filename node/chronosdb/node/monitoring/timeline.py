@@ -11,6 +11,7 @@ from typing import Final
 
 import numpy as np
 import trio
+from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.metadata.feature_gate import require_level
@@ -66,7 +67,7 @@ class Timelines:
         self._collecting = trio.Lock()
         self._collected_s = -inf
         self._collected_ms = 0
-        self._topics: list[m.TopicTimeline] = []
+        self._topics: dict[int, m.TopicTimeline] = {}
         self._reports: dict[str, f.TimelineReport] = {}
         self._history = deque[_Period]()
         fanout.serve(f.ReportTimeline, TimelineReporter(broker).report)
@@ -78,20 +79,24 @@ class Timelines:
         async with self._collecting:
             if trio.current_time() - self._collected_s >= _FRESH_S:
                 await self._collect()
-        topics = [topic for topic in self._topics if is_visible(topic.name)]
+        topics = [
+            self._topics.get(info.id) or _created_since(info)
+            for info in self._broker.topics()
+            if is_visible(info.name)
+        ]
         names = frozenset(topic.name for topic in topics)
         activity = [period.summary(names) for period in self._history]
         return m.Timeline(self._collected_ms, axes_at(self._collected_ms), topics, activity)
 
     async def _collect(self) -> None:
-        now_ms, topics = self._now_ms(), sorted(self._broker.topics(), key=lambda info: info.name)
+        now_ms, topics = self._now_ms(), self._broker.topics()
         responses = await self._fanout.request_all(f.ReportTimeline(now_ms), f.TimelineReport)
         reports = {n: one for n, one in responses.items() if isinstance(one, f.TimelineReport)}
         parts = defaultdict(list)
         for report in reports.values():
             for part in report.topics:
                 parts[part.name].append(part)
-        self._topics = [_merge(info, parts[info.name]) for info in topics]
+        self._topics = {info.id: _merge(info, parts[info.name]) for info in topics}
         elapsed_s = trio.current_time() - self._collected_s
         if elapsed_s <= _PERIOD_MAX_S:
             growth = _growth(self._reports, reports)
@@ -115,6 +120,11 @@ def _merge(info: TopicInfo, parts: Sequence[m.TopicTimeline]) -> m.TopicTimeline
         lag=dict(lag),
         due=list(map(sum, zip_longest(*(part.due for part in parts), fillvalue=0))),
     )
+
+
+def _created_since(info: TopicInfo) -> m.TopicTimeline:
+    """Describe a topic that is newer than the collection, when it had no events."""
+    return replace(_merge(info, ()), unknown=0)
 
 
 def _growth(

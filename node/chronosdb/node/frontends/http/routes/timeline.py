@@ -23,7 +23,7 @@ class TimelineQuery(Input):
 async def get_timeline(call: Call, query: TimelineQuery) -> m.Timeline:
     """Get the cluster's pending events by topic and due time, and its recent lateness.
 
-    The figures come from counters, and are collected at most every two seconds.
+    The figures come from counters, and are up to two seconds old. The list of topics is current.
     """
     return await call.session.timeline(query.topic)
 
