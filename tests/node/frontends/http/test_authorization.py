@@ -45,6 +45,7 @@ NEEDS = {
     "list_events": ("read topic", None),
     "count_events": ("read topic", None),
     "cancel_events": ("change topic", {"key": "k"}),
+    "restore_events": ("change topic", {"since": "2020-01-01T00:00:00Z"}),
     "reschedule_events": ("change topic", {"key": "k", "at": "now"}),
     "replay": ("read topic", None),
     "pull": ("consume group", None),

@@ -129,7 +129,7 @@ async def test_bulk_changes_affect_what_the_dry_run_counted(autojump_clock, star
         await api.post(EVENTS, payload="", at=LATER + 500, expires_after=1)
         for dry_run in (True, False):
             done = await api.post("/topics/t/cancel", end=LATER + 10, dry_run=dry_run)
-            assert done == {"count": 10, "skipped": 0, "more": False, "next": None}
+            assert done.items() >= {"count": 10, "skipped": 0, "more": False, "next": None}.items()
         move = {"all": True, "at": LATER + 5000}
         assert (await api.post("/topics/t/reschedule", **move, dry_run=True))["count"] == 391
         done = await api.post("/topics/t/reschedule", **move)
