@@ -419,6 +419,14 @@ class Model:
             answers.add("partly_cancelled")
         return answers | {"already_fired"} if event.withdrawn_late else answers
 
+    def may_seem_unstarted(self, event):
+        """Tell whether an event has expired after attempts that left nothing in the log."""
+        outcomes = [
+            group.outcomes[event] for group in self.groups.values() if event.state == "fired"
+        ]
+        released = (one.state == "retrying" and one.logged_attempt == 1 for one in outcomes)
+        return self.is_expired(event) and any(released)
+
     def _takers(self, event, reach):
         """Return the outcomes in the groups that a withdrawal takes an event from."""
         own = (g.outcomes[event] for g in self.groups.values() if event.only_for in {None, g.name})

@@ -149,6 +149,8 @@ class Rules:
         model = self.model
         if reach != "pending" and model.now < model.leases_unknown_until:
             return
+        if reach != "pending" and any(map(model.may_seem_unstarted, model.matches(id, key))):
+            return
         self._cover("cancel" if reach == "pending" else f"cancel {reach}", self._named(id, key))
         if via == "transaction":
             await self._transact(self.world.db.transaction(), Effect("cancel", Content(id, key, 0)))
