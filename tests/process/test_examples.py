@@ -1,4 +1,4 @@
-"""Run the programs in docs/examples and the code in docs/clients.md against a real node."""
+"""Run the programs in docs/examples and the code in the guides against a real node."""
 
 from __future__ import annotations
 
@@ -72,19 +72,27 @@ def test_an_example_fits_on_a_page(path: Path) -> None:
     assert path.read_text().count("\n") < 60
 
 
-@pytest.mark.parametrize("page", ["docs/clients.md", "docs/transactions.md"])
-async def test_the_code_in_the_client_guide_runs(page: str, start_node: StartNode) -> None:
+GUIDES: Final = ("clients", "publishing", "pending", "consuming", "retries", "schedules")
+
+
+@pytest.mark.parametrize("pages", [GUIDES, ("transactions",)], ids=["guides", "transactions"])
+async def test_the_code_in_the_guides_runs(pages: tuple[str, ...], start_node: StartNode) -> None:
     """The code blocks run in order against one node.
 
-    Blocks that use await share a namespace. Every other block is a separate program.
+    A page's blocks that use await share a namespace. Every other block is a separate program.
     """
     node = await start_node()
-    async with connect(node.address) as db:
+    for page in pages:
+        await run_page(f"docs/{page}.md", node.address)
+
+
+async def run_page(page: str, address: str) -> None:
+    async with connect(address) as db:
         told: dict[str, Any] = {"db": db}
         for step in steps(read(page)):
             assert step.language == "python"
             code = compile(
-                step.body.replace(ADDRESS, node.address),
+                step.body.replace(ADDRESS, address),
                 page,
                 "exec",
                 flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT,

@@ -7,7 +7,7 @@ import pytest
 
 from chronosdb.client import Client
 from chronosdb.node.frontends.http.routes import ENDPOINTS
-from tests.spec import coverage
+from tests.spec import coverage, state_table
 from tests.spec.audit import Disagreement
 from tests.spec.model import Model, Settings
 from tests.spec.programs import Program, explore, run, shrink
@@ -64,3 +64,8 @@ def test_the_model_imports_only_the_standard_library():
     modules = {one.module for one in nodes if isinstance(one, ast.ImportFrom)}
     modules |= {name.name for one in nodes if isinstance(one, ast.Import) for name in one.names}
     assert not {module.partition(".")[0] for module in modules} & {"chronosdb", "tests"}
+
+
+def test_the_manuals_table_of_states_is_current():
+    hint = "run python -m tests.spec.state_table"
+    assert state_table.PAGE.read_text() == state_table.current_page(), hint
