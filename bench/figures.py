@@ -26,7 +26,7 @@ ROWS: Final = (
             "production",
             _PRODUCTION.replace("CASE", case),
         )
-        for case in ("1 node, 1,000/s", "3 nodes, 200/s")
+        for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
     ),
     (
         "Lateness at 20,000 events/s",

@@ -171,7 +171,7 @@ class Client:
             min_insync: The minimum number of in-sync replicas.
             acks: The default acknowledgement level; see `publish`.
             retention: The age in seconds after which fully consumed events may be deleted.
-            **settings: Further settings such as `max_attempts`; see docs/clients.md.
+            **settings: Further settings such as `max_attempts`; see docs/operations.md.
 
         Raises:
             Conflict: the topic exists with different partitions or settings. Values that it had
@@ -487,8 +487,8 @@ class Client:
         """Iterate over the unfired events due in [start, end), in order of due time.
 
         The listing is not a snapshot. An event rescheduled during iteration may appear twice or not
-        at all; any other event that stays pending appears once. Filtering by `key` scans the time
-        range in every partition, because keys are not indexed.
+        at all; any other event that stays pending appears once. Filtering by `key` asks every
+        partition, and each answers from its key index.
 
         Raises:
             TypeError: a datetime is naive.
