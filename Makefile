@@ -10,7 +10,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast soak check format bench bench-peers prove campaign torture mixed cluster-load upgrade-test mutants lock clean
+.PHONY: help demo cluster test test-fast soak check format docs bench bench-peers prove campaign torture mixed cluster-load upgrade-test mutants lock clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -46,6 +46,10 @@ check: $(READY) ## check formatting, lint, types and import layers
 format: $(READY) ## fix formatting and imports
 	$(BIN)/ruff check --fix --exit-zero .
 	$(BIN)/ruff format .
+
+docs: $(READY) ## build the manual into site/, and fail on a broken link
+	rm -rf site
+	$(BIN)/sphinx-build --quiet --fail-on-warning --conf-dir docs --doctree-dir build/doctrees --fresh-env . site
 
 bench: $(READY) ## measure ChronosDB and record the results in docs/measured/ (about 50 minutes)
 	$(BIN)/pip install --quiet --disable-pip-version-check matplotlib 'psycopg[binary]'
@@ -85,4 +89,4 @@ lock: $(READY) ## regenerate requirements.lock from pyproject.toml
 		--no-emit-index-url --no-emit-find-links --no-header --quiet --upgrade -o requirements.lock
 
 clean: ## remove the environment and everything generated
-	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist
+	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist build site

@@ -100,7 +100,7 @@ class Webhooks:
                 "shared".
             start: Where a new group starts: "earliest", "latest" or a time.
             headers: Sent with each call, such as `Authorization`. Their values cannot be read again.
-            secret: The signing secret that the endpoint has, as "whsec_...". By default, a new one.
+            secret: The signing secret that the endpoint has, as `whsec_...`. By default, a new one.
             **settings: `concurrency`, `rate`, `timeout`, `max_attempts`, `backoff`, `backoff_max`.
 
         Raises:

@@ -57,7 +57,7 @@ _secret_option = click.option(
     "secret",
     callback=lambda _context, _option, path: read_secret(path),
     metavar="PATH",
-    help="A file with the secret that the endpoint already has, as whsec_...",
+    help="A file with the secret that the endpoint already has, as `whsec_...`.",
 )
 
 

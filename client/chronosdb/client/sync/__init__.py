@@ -1,5 +1,7 @@
 """The blocking client, with the same API as the async client.
 
+Example::
+
     from chronosdb.client.sync import connect
 
     with connect("127.0.0.1:9000") as db:
