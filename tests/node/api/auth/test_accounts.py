@@ -93,6 +93,12 @@ async def test_changes_and_denials_are_audited(autojump_clock, caplog):
     assert (denial["event"], denial["user"], denial["needs"]) == ("denied", "u", "administer:t")
 
 
+async def test_an_erasure_is_audited_with_its_key(autojump_clock, caplog):
+    async with secured_broker(autojump_clock) as (_, admin):
+        await admin.erase("t", key=b"ann\n\xff")
+    assert audit_records(caplog)[-1]["arguments"]["key"] == "ann\n\\xff"
+
+
 async def test_repeated_denials_are_counted_but_not_all_logged(autojump_clock, caplog):
     async with secured_broker(autojump_clock) as (node, admin):
         session = await node.node.service.login(Credentials(await token_of(admin, "u")))

@@ -31,6 +31,8 @@ def record(event: str, principal: Principal, **fields: object) -> None:
 @contextmanager
 def change(principal: Principal, operation: str, arguments: Mapping[str, object]) -> Iterator[None]:
     """Record an operation and its outcome when the block ends."""
+    if isinstance(key := arguments.get("key"), bytes):
+        arguments = {**arguments, "key": key.decode(errors="backslashreplace")}
     outcome = "unknown"  # A change may complete after its client has disconnected.
     try:
         yield
