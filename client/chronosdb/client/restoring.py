@@ -20,17 +20,20 @@ OVERDUE_CHOICES: Final[tuple[Overdue, ...]] = get_args(Overdue)
 
 @dataclass(slots=True)
 class CancelPeriod:
-    """The period, by the clocks of the partitions' logs, in which a bulk cancel took effect."""
+    """The period, by the clocks of the partitions' logs, in which a bulk cancel took effect.
 
-    since_ms: int | None = None
-    until_ms: int | None = None
+    It is empty until a cancel has filled it in, so that restoring it then restores nothing.
+    """
+
+    since_ms: int = 0
+    until_ms: int = 0
 
     def include(self, reply: m.CancelledWhere | m.WithdrawnWhere, sent_s: float) -> None:
         """Add a request that was first sent at `sent_s`; an attempt's response may have been lost."""
         if reply.now_ms is not None:
             since_ms = reply.now_ms - int((anyio.current_time() - sent_s) * 1000) - 1
             self.since_ms = min(since_ms, self.since_ms or since_ms)
-            self.until_ms = max(reply.now_ms + 1, self.until_ms or 0)
+            self.until_ms = max(reply.now_ms + 1, self.until_ms)
 
 
 def add_page(result: RestoreResult, page: m.Restored) -> RestoreResult:

@@ -67,6 +67,31 @@ async def test_a_bulk_cancels_period_leaves_out_other_cancels(autojump_clock):
         assert await pending(db) == [*"bcdef"]
 
 
+async def test_the_period_of_a_refused_cancel_restores_nothing(autojump_clock):
+    async with topic(autojump_clock) as (_, db):
+        await publish(db, "a")
+        await db.cancel("t", "a")
+        with pytest.raises(InvalidArgument):
+            await db.cancel_where("t", start="never", period=(period := CancelPeriod()))
+        result = await db.restore_cancelled("t", since=period.since_ms, until=period.until_ms)
+        assert result == RestoreResult()
+
+
+async def test_a_reversed_period_is_refused(autojump_clock):
+    async with topic(autojump_clock) as (_, db):
+        with pytest.raises(InvalidArgument, match="ends before it begins"):
+            await db.restore_cancelled("t", since=START_MS + 1, until=START_MS)
+
+
+async def test_protection_covers_a_topics_dead_letters(autojump_clock):
+    async with topic(autojump_clock, protected=True) as (_, db):
+        await db.create_topic("t.dlq")
+        with pytest.raises(Conflict, match="so are its dead letters"):
+            await db.delete_topic("t.dlq")
+        await db.update_topic("t", protected=False)
+        await db.delete_topic("t.dlq")
+
+
 @pytest.mark.parametrize("only", [{"key": "ann"}, {"end": FAR_MS}, {"start": 0, "end": FAR_MS}])
 async def test_a_filter_selects_among_the_cancelled(autojump_clock, only):
     async with topic(autojump_clock) as (_, db):

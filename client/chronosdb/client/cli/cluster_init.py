@@ -70,7 +70,8 @@ def init(
 
     NODES lists each node's name and peer address, such as
     n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. This command does not contact or start any
-    node.
+    node. With the peer port 9001, clients connect to 9000 and HTTP is on 8080; another peer port
+    shifts both by as much.
 
     With --secure, omit NODES to set up a standalone node at the first --host, or on 127.0.0.1.
     """

@@ -199,7 +199,7 @@ def cancel(
 
 def _undo_command(topic: str, period: CancelPeriod, where: dict[str, Any]) -> str | None:
     """Return the command that restores what a bulk cancel took; None if the node is too old."""
-    if period.since_ms is None:
+    if not period.until_ms:
         return None
     options = {"since": period.since_ms, "until": period.until_ms, **where}
     options["key"] = where["key"] and os.fsdecode(where["key"])
@@ -250,6 +250,7 @@ def restore(
 
     They keep their ids, keys, content, due times and expiry. Events that were replaced, erased or
     expired, or whose id is in use again, are counted and left alone, so repeating this is safe.
+    Cancelling an event that is already cancelled leaves no record, so repeat such cancels afterwards.
 
     It works for the topic's dedup window after a cancellation: 7 days by default. To see what was
     cancelled when, run `chronos replay TOPIC --by cancelled`.

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 from typing import Final, TypeVar
 
@@ -36,7 +36,8 @@ from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.raft import GroupInfo
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, Overloaded
+from chronosdb.wire.errors import ChronosError, Conflict, NotFound, Overloaded
+from chronosdb.wire.letters import SUFFIX
 
 logger = logging.getLogger(__name__)
 
@@ -135,10 +136,16 @@ class GroupAdmin:
 
         Raises:
             NotFound: no such topic.
-            Conflict: the topic has consumers on a reachable node. With `despite_kafka`, only
-                native ones count.
+            Conflict: the topic is protected, or has consumers on a reachable node. With
+                `despite_kafka`, only native ones count.
             Overloaded: its transactions have not reached all other topics yet.
         """
+        source = topic.removesuffix(SUFFIX)
+        if source != topic and self._is_protected(source):
+            raise Conflict(
+                f"topic {source!r} is protected, and so are its dead letters; to delete them, purge"
+                " them or first clear its setting `protected`"
+            )
         check = partial(self._check_no_consumers, topic, despite_kafka=despite_kafka)
         if self._fanout.standalone:
             await self._broker.run_shielded(
@@ -171,10 +178,16 @@ class GroupAdmin:
             kafka = {info.group for info in self._broker.groups(topic) if info.mode == KAFKA_MODE}
             groups = [name for name in groups if name not in kafka]
         if groups:
+            also = "protected, and " if self._is_protected(topic) else ""
             raise Conflict(
-                f"topic {topic!r} is being consumed by group {', '.join(groups[:5])}: stop the"
+                f"topic {topic!r} is {also}being consumed by group {', '.join(groups[:5])}: stop the"
                 " consumers first"
             )
+
+    def _is_protected(self, topic: str) -> bool:
+        with suppress(NotFound):
+            return bool(self._broker.topic(topic).settings.get("protected"))
+        return False
 
     async def _reset(
         self, topic: str, name: str, to: str | int, *, force: bool

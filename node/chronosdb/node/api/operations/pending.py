@@ -95,6 +95,10 @@ class PendingOperations(BaseSession):
     ) -> m.Restored:
         """Make a page of the events cancelled in [since_ms, until_ms) pending again."""
         self._require(m.RestoreCancelled)
+        if until_ms < since_ms:
+            raise InvalidArgument(
+                "the period ends before it begins: until must not be before since"
+            )
         selection = since_ms, until_ms, start_ms, end_ms, key
         request = m.RestoreCancelled(
             NO_REQUEST, topic, partition, *selection, overdue, dry_run, after, token

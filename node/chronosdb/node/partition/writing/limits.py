@@ -42,6 +42,6 @@ class Limits:
         if self.max_pending and pending + more > self.max_pending:
             raise Overloaded(
                 f"{pending} events are pending in this partition of topic {self.topic!r}, which"
-                f" allows {self.max_pending} (max_pending); retry publishing these {more} events"
-                " after some pending events have fired"
+                f" allows {self.max_pending} (max_pending); to store these {more} events, wait"
+                " until some have fired, or raise the limit"
             )

@@ -198,7 +198,7 @@ async def _cancel(
         result.stop_at(await _WITHDRAWING.walk(call, partitions, withdraw, body.cursor))
     else:
         result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
-    if not body.dry_run:
+    if not body.dry_run and period.until_ms:
         result.since, result.until = period.since_ms, period.until_ms
     return result
 
