@@ -179,6 +179,8 @@ class Rules:
             return
         if reach != "pending" and any(model.may_be_kept(one, key) for one in model.events):
             return
+        if reach != "pending" and any(map(model.may_seem_unstarted, model.events)):
+            return
         operation = "cancel_where" if reach == "pending" else f"cancel_where {reach}"
         self._cover(operation, [one for one in model.events if key in {None, one.key}])
         count = await self._via(via).cancel_where(key, end, reach)
