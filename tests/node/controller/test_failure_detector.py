@@ -149,6 +149,7 @@ def test_a_node_that_misses_responses_is_ineligible() -> None:
     view = _view(a="alive", b="fenced")
     detector = FailureDetector(FENCE_S, 0.0)
     for node in "ab":
+        detector.record_heartbeat(node, heartbeat(), 8.4)
         detector.record_heartbeat(node, heartbeat(unanswered_ms=1_501), 10.0)
     eligibility = assess_eligibility(view, detector, (), 10.0)
     assert not eligibility.electable
@@ -159,6 +160,12 @@ def test_a_node_that_misses_responses_is_ineligible() -> None:
     eligibility = assess_eligibility(view, detector, (), 10.0)
     assert eligibility.electable == {"a"}
     assert [node.node for node in eligibility.back] == ["b"]
+
+
+def test_a_restarted_controller_does_not_blame_others_for_its_own_downtime() -> None:
+    detector = FailureDetector(FENCE_S, 8.0)
+    detector.record_heartbeat("a", heartbeat(unanswered_ms=60_000), 10.0)
+    assert assess_eligibility(_view(a="alive"), detector, (), 10.0).electable == {"a"}
 
 
 def test_a_new_controller_gives_unheard_nodes_a_grace_period() -> None:

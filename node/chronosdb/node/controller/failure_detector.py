@@ -23,6 +23,8 @@ class LastHeartbeat:
     since_s: float
     #: The start of the timeout: `at_s` plus the length of local stalls since.
     silent_s: float
+    #: The first heartbeat that this process received from the node.
+    first_s: float
 
 
 class FailureDetector:
@@ -45,7 +47,8 @@ class FailureDetector:
             and now_s - last.at_s <= self._fence_s
         )
         since_s = last.since_s if last is not None and incarnations else now_s
-        self._heartbeats[node] = LastHeartbeat(now_s, heartbeat, since_s, now_s)
+        first_s = now_s if last is None else last.first_s
+        self._heartbeats[node] = LastHeartbeat(now_s, heartbeat, since_s, now_s, first_s)
 
     def became_controller(self, now_s: float) -> None:
         """Record the time at which this node became the controller.
@@ -84,10 +87,12 @@ class FailureDetector:
     def misses_responses(self, node: str) -> bool:
         """Return whether `node` reports that its heartbeats have gone unanswered for too long.
 
-        This reveals a one-way network failure: heartbeats arrive, but the responses are lost.
+        This reveals a one-way network failure: heartbeats arrive, but the responses are lost. The
+        time before the first heartbeat arrived does not count, because this node may have been down.
         """
-        last = self._heartbeats.get(node)
-        return last is not None and last.heartbeat.unanswered_ms > 1000 * self._fence_s
+        if (last := self._heartbeats.get(node)) is None:
+            return False
+        return min(last.heartbeat.unanswered_ms / 1000, last.at_s - last.first_s) > self._fence_s
 
     def heartbeat_age_s(self, node: str, now_s: float) -> float:
         """Return the seconds since the last heartbeat from `node`.
