@@ -9,7 +9,7 @@ import trio
 from chronosdb.client import ChronosError, Conflict, EraseResult, Event, LeaseLost, NotFound
 from chronosdb.node.groups import erasure
 from chronosdb.node.groups.withdrawing import Withdrawer
-from chronosdb.node.partition.erasing import blanking
+from chronosdb.node.partition.erasing import blanking, remover
 from chronosdb.node.partition.stored import records
 from chronosdb.raft import FeatureLevel
 from tests.node.backup.support import source
@@ -448,3 +448,25 @@ async def test_before_an_upgrade_is_finalized_only_older_records_are_written(aut
         parts = [part for log in logs for part in records.flatten(log.scan())]
         found = [records.read_erasure(part) for part in parts if part.kind == records.Kind.ERASE]
         assert [(len(one.failures), one.waiting) for one in found] == [(1, False), (0, False)]
+
+
+async def test_an_erasure_during_the_removal_of_another_is_removed_too(autojump_clock, monkeypatch):
+    init, began, go_on = remover.Remover.__init__, trio.Event(), trio.Event()
+
+    def with_slow_checkpoint(*args, save, **kwargs):
+        async def wait_and_save():
+            began.set()
+            await go_on.wait()
+            await save()
+
+        init(*args, save=wait_and_save, **kwargs)
+
+    monkeypatch.setattr(remover.Remover, "__init__", with_slow_checkpoint)
+    async with filled(autojump_clock) as (node, db):
+        await db.erase("t", key="gone")
+        await began.wait()
+        await db.publish("t", CANARY, key="later")
+        await db.erase("t", key="later")
+        go_on.set()
+        await finished(db)
+        assert holders(node) == []

@@ -14,7 +14,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import closing
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from math import inf
 from typing import Final, TypeVar
 
@@ -101,7 +101,8 @@ class Remover:
         redone, goal_lsn = erasures.redone, erasures.end_lsn
         effects, applied_lsn = Effects.of(state), state.applied_lsn
         await self._save()
-        jobs = erasures.saved_jobs()
+        # The checkpoint may include later erasures, whose events lie beyond `applied_lsn`.
+        jobs = takewhile(lambda job: job.end_lsn <= goal_lsn, erasures.saved_jobs())
         blanking = await self._run(Blanking, log, state.carried, jobs, effects, applied_lsn)
         await self._loop.wait_for_trim()
         if blanking.end_lsn is not None:
