@@ -418,6 +418,10 @@ class Rules:
 
     async def advance(self, hours):
         model = self.model
+        dues = [one.content.at for one in model.effects if one.content.at]
+        overdue = [at for at in dues if at < model.now + hours]
+        if overdue != sorted(overdue):
+            return  # Effects that are relayed together fire by due time, and others in turn.
         self._cover("advance", model.events)
         await self._close_all()
         await self.world.revive()
