@@ -428,12 +428,19 @@ class Rules:
         # Suspending a cluster may change its leaders, before or after the leases run out.
         while self.world.cluster and self.held:
             await self.step("nack", {"group": next(iter(self.held))[0], "index": 0})
+        # It also breaks connections, and a webhook's pull could lose its leases with one.
+        active = (one for one in model.groups.values() if self.world.cluster and not one.paused)
+        webhooks = [one.name for one in active if one.consumer == "webhook"]
+        for name in webhooks:
+            await self.world.db.pause_group(TOPIC, name)
         await trio.sleep(0.3)  # For acks that nobody awaits.
         if model.settings.cleanup == "compact":
             await audit.fired(self.world, model)
         await self.world.advance_to(model.now + hours)
         if model.settings.cleanup != "keep":
             await self.world.age()
+        for name in webhooks:
+            await self.world.db.resume_group(TOPIC, name)
         await self._note_new_leaders()
         model.advance(hours)
         # Only a retry that is still waiting can be acked late.
