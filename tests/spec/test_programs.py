@@ -190,3 +190,9 @@ def test_an_events_later_failures_do_not_displace_those_of_another():
     timed_out = group("fair", "http"), publish(1), publish(2), RECEIVE, RECEIVE, advance(3)
     waits = RECEIVE, nack(hours=30)
     check(*timed_out, *waits, step("struggle", group="g", times=12), max_attempts=20)
+
+
+def test_releasing_an_event_that_another_group_has_given_up():
+    withdraw = step("cancel", via="native", id="e1", key="ann", reach="queued")
+    release = step("release", group="g", index=0)
+    check(group(), group(name="h"), publish(1), RECEIVE, withdraw, release, AUDIT)
