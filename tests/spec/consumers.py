@@ -55,6 +55,11 @@ class Subscriber:
         else:
             await held.handle.nack(delay_s, reason, counts=counts, error=error)
 
+    async def release(self, held, _started):
+        """Return whether the event counts as started, as all do that the application has seen."""
+        held.handle.release()
+        return True
+
     async def close(self):
         if self.is_open:
             self._events = None
@@ -87,6 +92,10 @@ class Puller:
         await self._post(
             "nack", {"receipts": [held.handle], "reason": reason, "traceback": reason} | how
         )
+
+    async def release(self, held, started):
+        await self._post("release", {"receipts": [held.handle], "started": started})
+        return started
 
     async def close(self):
         pass

@@ -63,7 +63,10 @@ RULES = {
     **_named("create_group webhooks", "create_group"),
     **_named("pause_group resume_group", "pause_group"),
     **_named("update_group", "limit_group"),
-    **{name: name for name in ("ack", "nack", "retry_now", "reset_group", "delete_group")},
+    **{
+        name: name
+        for name in ("ack", "nack", "release", "retry_now", "reset_group", "delete_group")
+    },
 }
 #: Why the others have none.
 EXEMPT = {

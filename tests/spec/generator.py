@@ -302,7 +302,9 @@ class Generator:
     def _ack(self):
         return {"group": self._pick(*self._holding), "index": self._random.randrange(3)}
 
-    _release = _ack
+    def _release(self):
+        held = self._ack()
+        return held | {"started": held["index"] == 0}
 
     def _nack(self):
         how = self._pick({}, {"hours": 1}, {"hours": 5}, {"hours": 30}, {"final": True})

@@ -567,10 +567,11 @@ class Model:
             outcome.state, outcome.retry_at = "retrying", retry_at
             outcome.attempt = outcome.logged_attempt = outcome.attempt + 1
 
-    def release(self, group, event):
+    def release(self, group, event, *, started=True):
         """End a running attempt without a failure. This is not logged."""
         if (outcome := group.outcomes[event]).state == "running":
-            outcome.state, outcome.attempt = "retrying", outcome.attempt + 1
+            outcome.attempt += started
+            outcome.state = "retrying" if outcome.attempt > 1 else "waiting"
 
     def retry_now(self, group, message_id):
         """Make the waiting retries of an id, or all, due. Return their number."""

@@ -357,12 +357,12 @@ class Rules:
             retry_at = delay and model.now + delay
             model.fail(own, event, reason, retry_at=retry_at, counts=counts, final=final)
 
-    async def release(self, group, index):
-        if group in self._consumers and self.model.groups[group].consumer == "native":
-            event, got = self._take_held(group, index, "release")
-            if event:
-                got.handle.release()
-                self.model.release(self.model.groups[group], event)
+    async def release(self, group, index, started=True):
+        event, got = self._take_held(group, index, "release")
+        own = self.model.groups.get(group)
+        if event and (event.erased or own.outcomes[event].state == "running"):
+            started = await self._consumers[group].release(got, started)
+            self.model.release(own, event, started=started)
 
     async def transact(self, group, index, verb, **fields):
         """Ack a delivery together with an effect. An erased event's lease has ended."""

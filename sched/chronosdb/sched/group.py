@@ -386,6 +386,11 @@ class GroupQueue:
         for piece in self._leases.reclaim(start, stop, member, attempt):
             self._returned(piece, now_ms, started=started or piece[2].stage is Stage.STARTED)
 
+    def put_back(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+        """Like `give_back`, but keep the attempt number, whatever the stage of the leases."""
+        for piece in self._leases.reclaim(start, stop, member, attempt):
+            self._returned(piece, now_ms, started=False)
+
     def claim(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> list[Run]:
         """Let a consumer start the events numbered `[start, stop)`, and restart their ack timeout.
 

@@ -129,7 +129,7 @@ class OutcomeReader:
         queue = self._leader.dispatcher.queue(group)
         for _, _, lease in queue.leases(position, position + 1) if queue else ():
             member = self._holders.member(group, lease.member)
-            worker = None if member is None else member.worker
+            worker = None if member is None else member.holder(self._leader.id.partition, position)
             if member is None or not self._holders.is_buffered(member, position):
                 return GroupOutcome(group, "running", lease.attempt, worker=worker)
             if lease.attempt == 1:

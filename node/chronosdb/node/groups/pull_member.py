@@ -1,6 +1,6 @@
 """The group member that holds, on one partition leader, the leases of all pulled events.
 
-A pulling client has no connection, so its lease ends only by an ack, a nack or the ack timeout.
+A pulling client has no connection, so its lease ends only at its request or by the ack timeout.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.groups.pull_subscription import PullSubscription
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import Lease, SettleLeases
@@ -32,7 +32,7 @@ class PullMember:
     """A subscription that has credit only while a pull takes events."""
 
     def __init__(self, member_id: int, request: m.Subscribe) -> None:
-        self.subscription = Subscription(member_id, request, "http", self._receive, self._offered)
+        self.subscription = PullSubscription(member_id, request, self._receive, self._offered)
         #: The number of requests that are using the member, and when the last one ended.
         self.users = 0
         self.used_s = trio.current_time()
@@ -63,11 +63,12 @@ class PullMember:
             while not self.ready():
                 await self._waiters.park()
 
-    async def take(self, limit: int) -> list[m.Deliver]:
+    async def take(self, limit: int, worker: m.WorkerInfo | None) -> list[m.Deliver]:
         """Lease up to `limit` of the events that are ready now."""
         member = self.subscription
         async with self._taking:
-            member.credits, frames = limit, self._frames
+            member.forget_ended()
+            member.credits, member.puller, frames = limit, worker, self._frames
             try:
                 with trio.move_on_after(_FIRST_READ_S) as scope:
                     while member.credits and self._has_room() and (ready := self.ready()):
@@ -117,8 +118,12 @@ class PullMember:
     ) -> bool:
         member, runs = self.subscription, [(lease.position, lease.position + 1)]
         group = dispatcher.group(self._group)
+        # Another worker may have the same receipt, after a release or a failover.
+        holder = member.holder(request.partition, lease.position)
+        if request.worker is not None and holder not in {request.worker, member.worker}:
+            return False
         try:
-            if request.verdict in {"nack", "dead_letter"}:
+            if request.verdict in {"nack", "dead_letter"} and request.release is None:
                 group.nack(
                     member,
                     lease.position,
@@ -132,16 +137,20 @@ class PullMember:
                 )
                 return True
             group.extend(member, runs, lease.attempt, request.ms or 0)
-            holder = member.id
+            acker = member.id
         except LeaseLost:
             if request.verdict != "ack":
                 return False
             # A late ack counts, but must not free the key while another client handles the event.
-            holder = _FORMER_HOLDER
+            acker = _FORMER_HOLDER
         if request.verdict == "ack":
-            group.ack(runs, done, lease.since_ms, holder)
-        else:
-            done(None)
+            group.ack(runs, done, lease.since_ms, acker)
+            return True
+        if request.release == "unstarted":
+            group.put_back(member, runs, lease.attempt)
+        elif request.release == "interrupted":
+            group.give_back(member, runs, lease.attempt, cause="interrupted", since_ms=0)
+        done(None)
         return True
 
     def _offered(self) -> bool:

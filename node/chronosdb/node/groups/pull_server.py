@@ -58,7 +58,7 @@ class PullServer:
         key, frames = (request.topic, request.group), []
         async with self._member(key, request.mode or "shared", request.start) as member:
             if request.limit:
-                frames = await member.take(request.limit)
+                frames = await member.take(request.limit, request.worker)
             elif node == self._me or self._watches[node] < WATCHES_MAX:
                 self._watches[node] += 1
                 try:

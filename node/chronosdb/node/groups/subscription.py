@@ -77,6 +77,10 @@ class Subscription(Member):
         self._waiting: dict[Callable[[], None], None] = {}
 
     @override
+    def holder(self, partition: int, position: int) -> WorkerInfo:
+        return self.worker
+
+    @override
     def capacity(self) -> int:
         """Return how many more events the consumer may be sent; 0 while its connection is full."""
         if self._bytes <= 0 or not self._has_capacity():

@@ -41,6 +41,8 @@ class Pull(Message, frozen=True, array_like=True, tag=240):
     start: Annotated[str, Meta(pattern=r"^(earliest|latest)\Z")] | Millis
     limit: Annotated[int, Meta(ge=0, le=MAX_PULL_EVENTS)]
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
+    #: The process that gets the events. Nodes below 0.4.0 ignore this.
+    worker: m.WorkerInfo | None = None
 
 
 class Pulled(Message, frozen=True, array_like=True, tag=241):
@@ -65,6 +67,11 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     error: m.ErrorTrace | None = None
     #: Whether a nack's `ms` is only a minimum, beside the backoff. Nodes below 0.4.0 ignore this.
     at_least: bool = False
+    #: Makes a nack that does not count into a release, which records no failure. Nodes below 0.4.0
+    #: ignore this, and the next field.
+    release: Literal["unstarted", "interrupted"] | None = None
+    #: If given, a lease that another worker has pulled counts as lost.
+    worker: m.WorkerInfo | None = None
 
 
 class LeasesLost(Message, frozen=True, array_like=True, tag=243):

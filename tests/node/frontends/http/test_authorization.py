@@ -51,6 +51,7 @@ NEEDS = {
     "pull": ("consume group", None),
     "ack": ("consume group", {"receipts": []}),
     "nack": ("consume group", {"receipts": []}),
+    "release": ("consume group", {"receipts": []}),
     "extend": ("consume group", {"receipts": [], "lease": 1}),
     "list_groups": ("describe topic", None),
     "get_group": ("describe group", None),

@@ -8,6 +8,7 @@ from tests.support.http_api import Api, cluster_api, everywhere, ids, publish, s
 
 G = "/topics/t/groups/g"
 LETTERS = "/topics/t/dead-letters"
+ANN, BOB = {"host": "ann", "pid": 1}, {"host": "bob", "pid": 2}
 
 
 async def pull(api, **options):
@@ -63,6 +64,66 @@ async def test_a_lease_lasts_until_its_extended_deadline(autojump_clock, start):
         assert refusal["details"] == {"lost": [first[0]["receipt"]]}
         await settle(api, "ack", first)
         assert await lag(api) == 0
+
+
+async def outcome(api, message_id="e0"):
+    return (await api.get("/topics/t/story", message_id=message_id))["groups"][0]
+
+
+@everywhere
+@pytest.mark.parametrize(("started", "attempt"), [(False, 1), (True, 2)])
+async def test_a_released_event_returns_without_a_failure(autojump_clock, start, started, attempt):
+    async with start(autojump_clock, max_attempts=1) as (api, _):
+        await publish(api, 1)
+        await settle(api, "release", await pull(api), started=started)
+        assert [event["attempt"] for event in await pull(api)] == [attempt]
+        assert (await outcome(api))["failures"] == []
+
+
+@pytest.mark.parametrize("mode", ["shared", "keyed", "fair"])
+async def test_released_events_keep_their_order(autojump_clock, mode):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 5, key="k")
+        await settle(api, "release", (await pull(api, mode=mode, limit=3))[::-1])
+        received = []
+        while events := await pull(api):
+            received += events
+            await settle(api, "ack", events)
+        assert ids(received) == [f"e{n}" for n in range(5)]
+
+
+@pytest.mark.parametrize(
+    ("verb", "more"), [("release", {}), ("nack", {}), ("extend", {"lease": 9})]
+)
+async def test_a_worker_cannot_change_a_lease_that_another_now_has(autojump_clock, verb, more):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 1)
+        await settle(api, "release", first := await pull(api, worker=ANN), worker=ANN)
+        assert await pull(api, worker=BOB) == first
+        await settle(api, verb, first, 409, worker=ANN, **more)
+        await settle(api, verb, first, worker=BOB, **more)
+
+
+@everywhere
+async def test_a_story_names_the_worker_of_each_attempt(autojump_clock, start):
+    async with start(autojump_clock, ack_timeout_ms=1000, backoff_ms=1) as (api, _):
+        await publish(api, 1)
+        await settle(api, "nack", await pull(api, worker=ANN))
+        await pull(api, worker=BOB, wait=5)  # Its lease runs out.
+        await settle(api, "nack", await pull(api, wait=5))
+        await pull(api, worker=ANN, wait=5)
+        story = await outcome(api)
+        assert story["worker"] == ANN | {"client": "http", "member": ""}
+        assert [one["worker"]["host"] for one in story["failures"]] == ["ann", "bob", ""]
+
+
+async def test_a_running_event_keeps_its_worker_while_many_others_finish(autojump_clock):
+    async with standalone_api(autojump_clock) as (api, _):
+        await publish(api, 2001, key="k")
+        await pull(api, worker=ANN)
+        while events := await pull(api, worker=BOB, limit=1000):
+            await settle(api, "ack", events)
+        assert (await outcome(api))["worker"]["host"] == "ann"
 
 
 async def test_a_late_ack_does_not_free_a_key_that_another_worker_handles(autojump_clock):

@@ -89,8 +89,9 @@ async def test_a_failed_batch_names_the_stored_events(autojump_clock):
     async with standalone_api(autojump_clock) as (api, _):
         await publish(api, 1, payload="taken")
         events = [{"message_id": f"e{n}", "payload": "", "at": LATER} for n in range(12)]
-        stored = (await api.post("/topics/t/batch", 409, events=events))["details"]["stored"]
-        assert stored
+        details = (await api.post("/topics/t/batch", 409, events=events))["details"]
+        assert (stored := details["stored"])
+        assert ids(details["results"]) == [f"e{n}" for n in stored]
         assert {f"e{n}" for n in stored} == set(ids(await api.pages(EVENTS)))
 
 

@@ -56,9 +56,10 @@ class Application:
 
 
 async def _openapi(_request: Request) -> Response:
-    return Response(_document(), media_type="application/json")
+    return Response(openapi_json(), media_type="application/json")
 
 
 @cache
-def _document() -> bytes:
+def openapi_json() -> bytes:
+    """Return the OpenAPI document of all endpoints."""
     return msgspec.json.encode(openapi.document(ENDPOINTS))

@@ -123,8 +123,9 @@ _CONSUMING: Final = {
     "position": "The event's place in its partition's delivery order.",
     "PullOptions.start": 'Where a new group starts: "earliest", "latest" or a time.',
     "reason": "Why the last attempt failed.",
-    "receipt": "Identifies this delivery in an ack, nack or extend.",
+    "receipt": "Identifies this delivery in an ack, nack, release or extend.",
     "receipts": "The `receipt` of each delivery.",
+    "Release.started": "Whether a handler had the events. Only then does their `attempt` grow.",
     "retrying": "The number of events that wait for another attempt.",
     "sample": "The most letters to examine.",
     "since_ms": "When the group was created or last reset, in epoch ms.",
@@ -172,6 +173,14 @@ _STORIES: Final = {
     "traceback": "The exception's traceback, without its middle if over 8,192 characters.",
     "withdrawn": "Whether no group receives the event, including those that are created later.",
     "worker": "The member that has or had the event, if known.",
+    "PullOptions.worker": "The process to name in the stories of the events.",
+    **dict.fromkeys(
+        ("Extension.worker", "Nack.worker", "Release.worker"),
+        "The `worker` of the pull. A lease that another worker now has is then left alone.",
+    ),
+    "WorkerName.client": 'The name of the program or library; by default "http".',
+    "WorkerName.member": "Tells the workers of one process apart.",
+    "WorkerName.pid": "The process id.",
 }
 _SCHEDULES: Final = {
     "catch_up": 'The missed occurrences to publish: "all", "latest", "none" or a maximum age.',
@@ -333,7 +342,7 @@ _WEBHOOKS: Final = {
 _ERRORS: Final = {
     "code": "A stable name for the kind of error.",
     "detail": "What failed and what to do, for people.",
-    "details": "Context for programs, such as `lost`, `needs`, `outcome` or `stored`.",
+    "details": "Context for programs, such as `lost`, `needs`, `outcome`, `stored` or `results`.",
     "retryable": "Whether the same request may succeed later.",
     "status": "The HTTP status.",
     "title": "The name of the HTTP status.",

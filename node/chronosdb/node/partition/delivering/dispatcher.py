@@ -108,7 +108,7 @@ class Dispatcher:
         #: The nursery of background reads, while `run` is active.
         self._nursery: trio.Nursery | None = None
         self._committer = committer
-        self.failures = FailureWriter(committer)
+        self.failures = FailureWriter(partition, committer)
         self.sender = Sender(state, committer, events, counters, spawn=self._spawn, turn=self._turn)
         #: Called with a group that has a new queue, before any delivery from that.
         self.on_open: Callable[[Group], None] = lambda _group: None

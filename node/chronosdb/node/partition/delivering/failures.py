@@ -14,7 +14,7 @@ from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.sched import Failure, RunSet
 from chronosdb.wire.errors import NotLeader, Overloaded
-from chronosdb.wire.messages import ErrorTrace
+from chronosdb.wire.messages import ErrorTrace, WorkerInfo
 
 _RUNS_PER_RECORD: Final = 4096
 
@@ -32,7 +32,8 @@ class Cause(NamedTuple):
 class FailureWriter:
     """Records the causes of one partition's failed deliveries."""
 
-    def __init__(self, committer: Committer) -> None:
+    def __init__(self, partition: int, committer: Committer) -> None:
+        self._partition = partition
         self._committer = committer
         #: Whether every node can read the records, and the headers that a trace adds to a letter.
         self.is_enabled: Callable[[], bool] = lambda: False
@@ -48,13 +49,15 @@ class FailureWriter:
         """Queue the records, unless the disk or the write queue is full."""
         if not (failures and self.is_enabled() and self._committer.has_space()):
             return
-        workers = {one.id: one.worker for one in ([cause.member] if cause.member else members)}
-        alike = defaultdict[tuple[int, int], RunSet](RunSet)
+        by_id = {one.id: one for one in ([cause.member] if cause.member else members)}
+        alike = defaultdict[tuple[WorkerInfo | None, int], RunSet](RunSet)
         for failure in failures:
-            alike[failure.member, failure.attempt].add(failure.position, failure.position + 1)
-        for (member, attempt), positions in alike.items():
+            member = by_id.get(failure.member)
+            worker = None if member is None else member.holder(self._partition, failure.position)
+            alike[worker, failure.attempt].add(failure.position, failure.position + 1)
+        for (worker, attempt), positions in alike.items():
             runs = list(positions)
-            details = attempt, cause.reason, cause.counts, cause.error, workers.get(member)
+            details = attempt, cause.reason, cause.counts, cause.error, worker
             for at in range(0, len(runs), _RUNS_PER_RECORD):
                 note = FailureNote(group, pack_runs(runs[at : at + _RUNS_PER_RECORD]), *details)
                 with suppress(Overloaded, NotLeader):

@@ -215,6 +215,13 @@ class Group:
         self.reclaimer.add(member)
         self.host.wake()
 
+    def put_back(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
+        """Redeliver events that counted as started only because their member reports no starts."""
+        now_ms = self.host.now_ms()
+        for run in runs:
+            self.queue.put_back(*run, member.id, attempt, now_ms)
+        self.host.wake()
+
     def claim(self, member: Member, runs: Sequence[Run], attempt: int, since_ms: int) -> list[Run]:
         """Record that a member is about to start events, and return those that it may start."""
         if not self._is_current(since_ms):

@@ -22,7 +22,10 @@ class Member(Protocol):
     cooperative: bool = False
     #: Whether the client has reported a free handler since its last delivery.
     idle: bool = False
-    worker: WorkerInfo | None = None
+
+    def holder(self, partition: int, position: int) -> WorkerInfo | None:
+        """Return the process that was given one of the member's events, if that is known."""
+        ...
 
     def capacity(self) -> int:
         """Return how many events the member can accept now."""

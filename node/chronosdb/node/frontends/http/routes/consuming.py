@@ -1,4 +1,4 @@
-"""Endpoints that pull events and then ack, nack or extend them, each on any node."""
+"""Endpoints that pull events and then ack, nack, release or extend them, each on any node."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import zlib
 from base64 import urlsafe_b64decode, urlsafe_b64encode
 from collections import defaultdict
 from contextlib import suppress
-from typing import Annotated, Final
+from typing import Annotated, Any, Final, TypeAlias
 
 from msgspec import Meta
 
@@ -40,7 +40,7 @@ from chronosdb.wire.errors import (
     InvalidArgument,
     LeaseLost,
 )
-from chronosdb.wire.messages import ErrorTrace
+from chronosdb.wire.messages import WorkerInfo
 from chronosdb.wire.text import quoted
 from chronosdb.wire.traces import bounded_reason, bounded_trace
 
@@ -48,6 +48,18 @@ routes: Final = Routes("Consuming")
 
 #: A receipt holds the partition and the fields of a `Lease`, followed by a checksum.
 _RECEIPT: Final = struct.Struct("<HqHq")
+
+
+_Label: TypeAlias = Annotated[str, Meta(max_length=limits.MAX_LABEL_CHARS)]
+
+
+class WorkerName(Input):
+    """The process that handles events, as their stories show it."""
+
+    host: _Label
+    pid: Annotated[int, Meta(ge=0, lt=2**32)]
+    client: Annotated[str, Meta(max_length=limits.MAX_CLIENT_NAME_CHARS)] | None = None
+    member: Annotated[str, Meta(max_length=limits.MAX_MEMBER_CHARS)] | None = None
 
 
 class PullOptions(Input):
@@ -60,6 +72,7 @@ class PullOptions(Input):
     wait: Duration = 0
     mode: PullMode | None = None
     start: Time = "earliest"
+    worker: WorkerName | None = None
 
 
 class Delivery(Event):
@@ -83,7 +96,13 @@ class Receipts(Input):
     receipts: Annotated[list[str], Meta(max_length=MAX_PULL_EVENTS)]
 
 
-class Nack(Receipts):
+class Leases(Receipts, kw_only=True):
+    """The receipts of events that the caller still holds."""
+
+    worker: WorkerName | None = None
+
+
+class Nack(Leases):
     """Failed deliveries. `delay` replaces the topic's backoff; `dead_letter` ends the retries.
 
     If `counts` is false, the attempt does not count towards the topic's `max_attempts`.
@@ -103,7 +122,13 @@ class Nack(Receipts):
             raise InvalidArgument('give only one of "dead_letter": true and "counts": false')
 
 
-class Extension(Receipts):
+class Release(Leases):
+    """Deliveries to hand back without a failure."""
+
+    started: bool = False
+
+
+class Extension(Leases):
     """Deliveries whose leases should last for at least `lease` from now."""
 
     lease: Duration
@@ -114,7 +139,7 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
     """Lease due events, creating the group if necessary."""
     start = group_position("start", body.start, call.now_ms())
     wait_ms = span_ms("wait", body.wait, MAX_WAIT_MS)
-    request = Pull(topic, group, body.mode, start, body.limit, wait_ms)
+    request = Pull(topic, group, body.mode, start, body.limit, wait_ms, _info(body.worker))
     events = []
     for frame in await call.retry(call.session.pull, request):
         batch, attempts = EventBatch(frame.batch), frame.attempts.cast("H")
@@ -152,6 +177,13 @@ async def nack(call: Call, topic: Name, group: Name, body: Nack) -> None:
     )
 
 
+@routes.post(GROUP + "/release")
+async def release(call: Call, topic: Name, group: Name, body: Release) -> None:
+    """Hand events back for delivery at once. This uses up no attempt, and records no failure."""
+    cause = "interrupted" if body.started else "unstarted"
+    await _settle(call, topic, group, body, "nack", ms=0, counts=False, release=cause)
+
+
 @routes.post(GROUP + "/extend")
 async def extend(call: Call, topic: Name, group: Name, body: Extension) -> None:
     """Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts."""
@@ -168,10 +200,11 @@ async def _settle(
     *,
     ms: int | None = None,
     reason: str = "",
-    counts: bool = True,
-    error: ErrorTrace | None = None,
+    **fields: Any,
 ) -> None:
+    """Send a `SettleLeases` with these `fields` to each partition concerned."""
     call.require(Action.CONSUME, topic, group)
+    worker = _info(body.worker) if isinstance(body, Leases) else None
     leases = defaultdict[int, dict[Lease, str]](dict)
     for receipt in body.receipts:
         partition, lease = _parse(topic, group, receipt)
@@ -180,7 +213,7 @@ async def _settle(
 
     async def settle(index: int) -> None:
         request = SettleLeases(
-            topic, group, index, list(leases[index]), verdict, ms, reason, counts, error
+            topic, group, index, list(leases[index]), verdict, ms, reason, worker=worker, **fields
         )
         ended = await call.retry(call.session.settle_leases, request)
         lost.extend(leases[index][lease] for lease in ended)
@@ -192,6 +225,12 @@ async def _settle(
             " failover or a group reset; the request was applied to the others",
             details={"lost": sorted(lost)},
         )
+
+
+def _info(name: WorkerName | None) -> WorkerInfo | None:
+    if name is None:
+        return None
+    return WorkerInfo(name.client or "http", name.member or "", name.host, name.pid)
 
 
 def _receipt(topic: str, group: str, partition: int, lease: Lease) -> str:

@@ -104,7 +104,7 @@ async def publish_batch(
     """Publish several events.
 
     The request is not atomic. After an error, `details.stored` lists the indices of the events
-    that are known to be stored.
+    that are known to be stored, and `details.results` has their results if there are any.
     """
     rows, now_ms = [], call.now_ms()
     for index, new_id in enumerate(_new_ids(call, len(body.events))):
@@ -171,7 +171,10 @@ async def _store(
     try:
         await each(routed, store)
     except ChronosError as error:
-        error.details = error.details | {"stored": sorted(results)}
+        stored = sorted(results)
+        error.details = error.details | {"stored": stored}
+        if stored:
+            error.details["results"] = [results[index] for index in stored]
         raise
     return [results[index] for index in range(len(rows))]
 

@@ -1,0 +1,52 @@
+"""The subscription that all pulling clients of a group share, and which of them has each event."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from typing import Final
+
+from typing_extensions import override
+
+from chronosdb.node.groups.subscription import Subscription
+from chronosdb.wire import messages as m
+
+#: The entries of ended leases that a partition may have, beyond as many as there are leases.
+_STALE_MAX: Final = 1024
+_ALL_POSITIONS: Final = (0, 2**62)
+
+
+class PullSubscription(Subscription):
+    """A member whose events go to many processes. It keeps their names for stories."""
+
+    def __init__(
+        self,
+        member_id: int,
+        request: m.Subscribe,
+        send: Callable[[m.Message], None],
+        has_capacity: Callable[[], bool],
+    ) -> None:
+        super().__init__(member_id, request, "http", send, has_capacity)
+        #: The process whose pull is taking events.
+        self.puller: m.WorkerInfo | None = None
+        #: The process that last pulled an event, by partition and position.
+        self._holders = defaultdict[int, dict[int, m.WorkerInfo]](dict)
+
+    @override
+    def holder(self, partition: int, position: int) -> m.WorkerInfo:
+        return self._holders[partition].get(position, self.worker)
+
+    @override
+    def deliver(self, message: m.Deliver, count: int) -> None:
+        holders = self._holders[message.partition]
+        holders.update(dict.fromkeys(message.positions.cast("q"), self.puller or self.worker))
+        super().deliver(message, count)
+
+    def forget_ended(self) -> None:
+        """Drop the names of ended leases, once they outnumber the others."""
+        for partition in self.partitions:
+            index, queue = partition.id.partition, partition.dispatcher.queue(self.group)
+            holders = self._holders[index]
+            if queue is not None and len(holders) > 2 * queue.leased + _STALE_MAX:
+                leased = (at for one in queue.leases(*_ALL_POSITIONS) for at in range(*one[:2]))
+                self._holders[index] = {at: holders[at] for at in leased if at in holders}
