@@ -11,9 +11,11 @@ import trio
 
 from chronosdb.node.groups.pull_subscription import PullSubscription
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import Lease, SettleLeases
 from chronosdb.node.runtime.future import Future
+from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, LeaseLost
 
@@ -88,14 +90,19 @@ class PullMember:
     async def settle(self, dispatcher: Dispatcher, request: SettleLeases) -> list[Lease]:
         """Apply a verdict durably, and return the leases on which it had no effect."""
         progress = dispatcher.progress(self._group)
-        lost, replies = [], []
-        for lease in request.leases:
-            reply = Future[ChronosError | None]()
-            is_current = progress is not None and lease.since_ms == progress.since_ms
-            if is_current and self._apply(dispatcher, request, lease, reply.set):
-                replies.append(reply)
-            else:
-                lost.append(lease)
+        since_ms = None if progress is None else progress.since_ms
+        current = [lease for lease in request.leases if lease.since_ms == since_ms]
+        lost = [lease for lease in request.leases if lease.since_ms != since_ms]
+        replies = []
+        if request.verdict == "ack":
+            replies = self._ack(dispatcher.group(self._group), current) if current else []
+        else:
+            for lease in current:
+                reply = Future[ChronosError | None]()
+                if self._apply(dispatcher, request, lease, reply.set):
+                    replies.append(reply)
+                else:
+                    lost.append(lease)
         for reply in replies:
             if (error := await reply.get()) is not None:
                 raise error
@@ -113,9 +120,30 @@ class PullMember:
         is_below_jitter = request.ms <= backoff_ms * (1 - queue.policy.jitter)
         return None if is_below_jitter else max(request.ms, backoff_ms)
 
+    def _ack(self, group: Group, leases: list[Lease]) -> list[Future[ChronosError | None]]:
+        """Ack events in ranges, and return the outcomes."""
+        member, attempts = self.subscription, {(one.position, one.attempt) for one in leases}
+        acked = RunSet((position, position + 1) for position, _ in sorted(attempts))
+        held = RunSet(
+            (position, position + 1)
+            for run in acked
+            for start, stop, lease in group.queue.leases(*run)
+            for position in range(start, stop)
+            if lease.member == member.id and (position, lease.attempt) in attempts
+        )
+        late = [gap for run in acked for gap in held.gaps(*run)]
+        replies = []
+        # A late ack counts, but must not free the key while another client handles the event.
+        for runs, holder in ((list(held), member.id), (late, _FORMER_HOLDER)):
+            if runs:
+                replies.append(reply := Future[ChronosError | None]())
+                group.ack(runs, reply.set, member=holder)
+        return replies
+
     def _apply(
         self, dispatcher: Dispatcher, request: SettleLeases, lease: Lease, done: Outcome
     ) -> bool:
+        """Nack, release or extend a lease, and return whether it was still held."""
         member, runs = self.subscription, [(lease.position, lease.position + 1)]
         group = dispatcher.group(self._group)
         # Another worker may have the same receipt, after a release or a failover.
@@ -123,7 +151,7 @@ class PullMember:
         if request.worker is not None and holder not in {request.worker, member.worker}:
             return False
         try:
-            if request.verdict in {"nack", "dead_letter"} and request.release is None:
+            if request.verdict != "extend" and request.release is None:
                 group.nack(
                     member,
                     lease.position,
@@ -137,15 +165,8 @@ class PullMember:
                 )
                 return True
             group.extend(member, runs, lease.attempt, request.ms or 0)
-            acker = member.id
         except LeaseLost:
-            if request.verdict != "ack":
-                return False
-            # A late ack counts, but must not free the key while another client handles the event.
-            acker = _FORMER_HOLDER
-        if request.verdict == "ack":
-            group.ack(runs, done, lease.since_ms, acker)
-            return True
+            return False
         if request.release == "unstarted":
             group.put_back(member, runs, lease.attempt)
         elif request.release == "interrupted":

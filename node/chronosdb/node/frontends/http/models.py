@@ -248,8 +248,11 @@ def with_objects(value: Any) -> Any:
 
 
 def _text_or_binary(name: str, raw: bytes, limit: int) -> dict[str, str | bytes]:
-    try:  # The incremental decoder drops a character that the limit splits.
-        return {name: getincrementaldecoder("utf-8")().decode(raw[:limit], len(raw) <= limit)}
+    try:
+        if len(raw) <= limit:
+            return {name: raw.decode()}
+        # The incremental decoder drops a character that the limit splits.
+        return {name: getincrementaldecoder("utf-8")().decode(raw[:limit])}
     except UnicodeDecodeError:
         return {f"{name}_base64": raw[:limit]}
 
