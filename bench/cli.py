@@ -19,6 +19,7 @@ from bench.measuring import Options, measure
 from bench.peers import suite
 from bench.pieces import (
     blocking,
+    bullmq,
     burst,
     compaction,
     connections,
@@ -77,10 +78,11 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "scale": scale.piece,
     "rebalance": rebalance.piece,
     "connections": connections.piece,
+    "bullmq": bullmq.piece,
 }
 
-#: Pieces that mostly wait, for minutes; they run only when named explicitly.
-_EXPLICIT_ONLY: Final = ("idle", "failover", "scale", "rebalance", "connections")
+#: Pieces that mostly wait, for minutes, or need Node; they run only when named explicitly.
+_EXPLICIT_ONLY: Final = ("idle", "failover", "scale", "rebalance", "connections", "bullmq")
 
 #: Help text for each piece parameter. Option defaults come from the piece's signature.
 _HELP: Final = {
