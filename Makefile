@@ -10,7 +10,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast soak check format docs bench bench-peers prove campaign torture mixed cluster-load upgrade-test mutants lock clean
+.PHONY: help demo cluster test test-fast soak check format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load upgrade-test mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -62,6 +62,12 @@ bench-peers: $(READY) ## compare with Redis, PostgreSQL, NATS and beanstalkd, in
 	test -z "$$missing" || { $(SUDO) apt-get update -q && $(SUDO) apt-get install -q --yes --no-install-recommends $(PEER_SERVERS); }
 	$(BIN)/python -m bench peers --record
 
+bench-bullmq: $(READY) ## compare the TypeScript worker with BullMQ; needs Node and redis-server (about 6 minutes)
+	npm ci --ignore-scripts --prefix client/typescript
+	npm run build --prefix client/typescript
+	npm install --no-package-lock --ignore-scripts --prefix bench/node_js
+	$(BIN)/python -m bench bullmq
+
 mutants: $(READY) ## inject bugs one at a time and check that the tests catch each
 	$(BIN)/python -m tests.mutants -j 2
 
@@ -87,6 +93,9 @@ lock: $(READY) ## regenerate requirements.lock from pyproject.toml
 	$(BIN)/pip install --quiet uv
 	$(BIN)/uv pip compile pyproject.toml --group dev --universal --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --quiet --upgrade -o requirements.lock
+
+typescript-types: $(READY) ## regenerate the TypeScript client's types from the OpenAPI document
+	$(BIN)/python -m tests.process.typescript.api_types
 
 clean: ## remove the environment and everything generated
 	rm -rf $(VENV) .mypy_cache .ruff_cache .pytest_cache .hypothesis .import_linter_cache dist build site

@@ -57,7 +57,9 @@ class Trial:
 
 def copy_tree(source: Path, target: Path) -> None:
     """Copy the repository without dotfiles. Bytecode is included to speed up imports."""
-    shutil.copytree(source, target, ignore=shutil.ignore_patterns(".*"), dirs_exist_ok=True)
+    shutil.copytree(
+        source, target, ignore=shutil.ignore_patterns(".*", "node_modules"), dirs_exist_ok=True
+    )
 
 
 def try_mutant(pristine: Path, mutant: Mutant) -> Trial:

@@ -1,11 +1,10 @@
-"""The examples of the HTTP guide: shell lines, generated TypeScript, and nginx under a sub-path."""
+"""The examples of the HTTP guide: shell lines, and nginx under a sub-path."""
 
 import json
 import os
 import re
 import shutil
 from contextlib import asynccontextmanager
-from functools import partial
 from urllib.parse import quote
 
 import httpx
@@ -13,10 +12,8 @@ import pytest
 import trio
 
 from tests.process.test_dashboard import CHROMIUM, FLAGS, act
-from tests.process.test_http_api import ROOT, client, serving, until
+from tests.process.test_http_api import ROOT, client, serving
 
-TYPESCRIPT = ROOT / "tests/process/typescript"
-MODULES = TYPESCRIPT / "node_modules"
 NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
 NGINX_CONF = """
 daemon off; master_process off; pid nginx.pid; events {}
@@ -59,29 +56,6 @@ async def test_the_shell_examples_combine(tmp_path):
     assert [reply for reply in replies if "detail" in reply] == []
     assert replies[-1]["events"][0]["payload"] == '{"order":7}'
     assert "not a receipt" in placeholder["detail"]
-
-
-@pytest.mark.soak
-@needs(MODULES.exists(), "needs `npm install --no-package-lock --prefix tests/process/typescript`")
-async def test_a_generated_typescript_client_compiles_and_runs_a_worker(tmp_path):
-    project = tmp_path / "project"
-    project.mkdir()
-    (project / "node_modules").symlink_to(MODULES)
-    for source in ("package.json", "program.ts", ROOT / "docs/examples/worker.ts"):
-        shutil.copy(TYPESCRIPT / source, project)
-    tool = partial(run, cwd=project, env={"PATH": os.environ["PATH"]})
-    async with serving(tmp_path, 1) as node, client(node.http) as http:
-        (project / "openapi.json").write_bytes((await http.get("/openapi.json")).content)
-        await tool(MODULES / ".bin/openapi-typescript", "openapi.json", "-o", "chronos.ts")
-        options = ("--strict", "--module", "nodenext", "--target", "es2022", "--skipLibCheck")
-        await tool(MODULES / ".bin/tsc", *options, "program.ts")
-        with trio.fail_after(60):
-            said = await tool("node", "program.js", f"http://{node.http}")
-        handled = ["1/1", "2/1", "2/2"]
-        expected = {"state": "cancelled", "count": 0, "refused": True, "handled": handled}
-        assert json.loads(said) == expected
-        page = await until(http, "/topics/mail/dead-letters", lambda page: page["dead_letters"])
-        assert page["dead_letters"][0]["failure"]["reason"].startswith("Error: no recipient")
 
 
 @asynccontextmanager

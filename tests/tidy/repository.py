@@ -25,7 +25,7 @@ PACKAGES = (
 def python_files(*folders: str) -> list[str]:
     """List the Python files in these folders, relative to the repository root."""
     paths = (path for folder in folders for path in (ROOT / folder).rglob("*.py"))
-    return sorted(str(path.relative_to(ROOT)) for path in paths)
+    return sorted(str(path.relative_to(ROOT)) for path in paths if "node_modules" not in path.parts)
 
 
 SOURCES = python_files(*SOURCE_FOLDERS)

@@ -1,0 +1,160 @@
+// Typed requests to a cluster: the choice of node, retries, and errors.
+import { setTimeout as sleep } from "node:timers/promises";
+import { ChronosError, isRetryable, type ErrorCode } from "./errors.js";
+import { parseResponse, stringify } from "./json.js";
+import type { Exchange, Link, Reply } from "./link.js";
+import type { components, paths } from "./openapi.js";
+import { isRecord, objectName, shown } from "./values.js";
+
+export type Schemas = components["schemas"];
+
+type Method = "get" | "put" | "post" | "patch" | "delete";
+type Operations = {
+  [P in keyof paths]: {
+    [M in Method]: paths[P][M] extends object ? [`${Uppercase<M>} ${P}`, paths[P][M]] : never;
+  }[Method];
+}[keyof paths];
+/** A method and a path, such as "GET /topics/{topic}". */
+type Route = Operations[0];
+type Operation<R extends Route> = Extract<Operations, [R, unknown]>[1];
+type Json<T> = T extends { content: { "application/json": infer Value } } ? Value : never;
+type Result<R extends Route> = Operation<R>["responses"] extends { 200: infer Success }
+  ? Json<Success>
+  : undefined;
+
+export type Body<R extends Route> = Json<Operation<R>["requestBody"]>;
+
+interface Request<R extends Route> {
+  path?: Operation<R>["parameters"]["path"];
+  query?: Operation<R>["parameters"]["query"];
+  /** A string is JSON that is already encoded. */
+  body?: Body<R> | string;
+  /** See `Exchange`. */
+  dedicated?: boolean;
+  /** Without a response in this time, later requests go to the next node. This one waits on. */
+  patienceMs?: number;
+}
+
+/** A node retries for 10 s before it responds with an error. A silent one is then given up. */
+export const ATTEMPT_MS = 12_000;
+
+/** Return the pause after some consecutive failures, with jitter. */
+export function backoffMs(failures: number): number {
+  return Math.min(1000, 10 * 2 ** failures) * (0.5 + Math.random() / 2);
+}
+
+export class Api {
+  /** How long a request is retried. */
+  readonly timeoutMs: number;
+  readonly #links: readonly Link[];
+  #current = 0;
+  #isClosed = false;
+
+  constructor(links: readonly Link[], timeoutMs: number) {
+    this.#links = links;
+    this.timeoutMs = timeoutMs;
+  }
+
+  get nodes(): number {
+    return this.#links.length;
+  }
+
+  /** Make a request that is safe to repeat. */
+  call<R extends Route>(route: R, request: Request<R>): Promise<Result<R>> {
+    return this.retry((attemptMs) => this.once(route, request, attemptMs));
+  }
+
+  /** Repeat an attempt after retryable errors that `allow` accepts, for up to `timeoutMs`. */
+  async retry<T>(
+    attempt: (attemptMs: number) => Promise<T>,
+    allow: (error: ChronosError) => boolean = () => true,
+    timeoutMs = this.timeoutMs,
+  ): Promise<T> {
+    const deadline = performance.now() + timeoutMs;
+    const leftMs = () => Math.max(1, Math.ceil(deadline - performance.now()));
+    // Leave time for another node, if this one is silent.
+    const attemptMs = Math.min(ATTEMPT_MS, Math.ceil(timeoutMs / Math.min(this.nodes, 2)));
+    for (let failures = 0; ; failures++) {
+      try {
+        return await attempt(Math.min(attemptMs, leftMs()));
+      } catch (error) {
+        const pauseMs = backoffMs(failures);
+        if (!isRetryable(error) || !allow(error) || leftMs() <= 2 * pauseMs) throw error;
+        await sleep(pauseMs);
+      }
+    }
+  }
+
+  /** Send a request to the current node. After a retryable error, the next node is current. */
+  async once<R extends Route>(
+    route: R,
+    request: Request<R>,
+    timeoutMs: number,
+  ): Promise<Result<R>> {
+    this.checkOpen();
+    const index = this.#current;
+    const link = this.#links[index] as Link;
+    const moveOn = () => {
+      if (this.#current === index) this.#current = (index + 1) % this.nodes;
+    };
+    const timer = request.patienceMs ? setTimeout(moveOn, request.patienceMs) : undefined;
+    try {
+      return decode(link, await link.exchange(encode(route, request), timeoutMs)) as Result<R>;
+    } catch (error) {
+      if (isRetryable(error)) moveOn();
+      throw error;
+    } finally {
+      clearTimeout(timer);
+    }
+  }
+
+  checkOpen(): void {
+    if (this.#isClosed) throw new ChronosError("closed", "the client is closed; connect again");
+  }
+
+  close(): void {
+    this.#isClosed = true;
+    for (const link of this.#links) link.close();
+  }
+}
+
+function encode<R extends Route>(route: R, request: Request<R>): Exchange {
+  const [method = "", template = ""] = route.split(" ");
+  const names: Record<string, unknown> = request.path ?? {};
+  const path = template.replace(/\{(\w+)\}/g, (_, name: string) => objectName(name, names[name]));
+  const query = new URLSearchParams();
+  for (const [name, value] of Object.entries<string | number | boolean | undefined>(
+    request.query ?? {},
+  )) {
+    if (value !== undefined) query.set(name, String(value));
+  }
+  const { body, dedicated = false } = request as { body?: object | string; dedicated?: boolean };
+  return {
+    method,
+    target: query.size > 0 ? `${path}?${query.toString()}` : path,
+    body: typeof body === "object" ? stringify("the request", body) : body,
+    dedicated,
+  };
+}
+
+function decode(link: Link, { status, text }: Reply): unknown {
+  if (status === 204) return undefined;
+  let value: unknown;
+  try {
+    value = parseResponse(text);
+  } catch {
+    value = undefined; // Reported below.
+  }
+  if (isRecord(value) && status === 200) return value;
+  if (isRecord(value) && typeof value.code === "string" && typeof value.detail === "string") {
+    const { code, detail, retryable, details } = value as Schemas["ProblemDetails"];
+    throw new ChronosError(code as ErrorCode, detail, { retryable, status, details });
+  }
+  // A proxy responds like this for a node that is down.
+  const retryable = status === 429 || status >= 500;
+  const message = `${link.name} did not respond as a node does: status ${status}, ${shown(text)}`;
+  throw new ChronosError(retryable ? "connection_lost" : "protocol", message, {
+    retryable,
+    status,
+  });
+}

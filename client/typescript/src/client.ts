@@ -1,0 +1,196 @@
+import type { Api, Body, Schemas } from "./api.js";
+import { decodeContent, encodeKey, type Key } from "./content.js";
+import { ChronosError } from "./errors.js";
+import { decodeEvent, encodeDue, withId } from "./events.js";
+import type { Due, NewEvent, Published, StoredEvent, Story } from "./events.js";
+import { Publisher, type PublishOptions } from "./publisher.js";
+import { Schedules } from "./schedules.js";
+import { checkFields, text, time, type Time } from "./values.js";
+import { graceMs, type CloseOptions, type Handler, type WorkerOptions } from "./worker/options.js";
+import { Worker } from "./worker/worker.js";
+
+export type Topic = Schemas["TopicInfo"];
+export type TopicOptions = Body<"PUT /topics/{topic}">;
+export type CancelOutcome = "cancelled" | "partly_cancelled" | "already_fired" | "not_found";
+export type RescheduleOutcome = "rescheduled" | "cancelled" | "already_fired" | "not_found";
+
+export interface Lookup {
+  /** Selects among events that share an id, and saves asking every partition. */
+  key?: Key;
+}
+
+export interface CancelOptions extends Lookup {
+  /** Also withdraw a due event from the groups that have not started it. */
+  queued?: boolean;
+  /** The same, and also stop a retry that waits. */
+  retries?: boolean;
+}
+
+/** The pending events that are due in [start, end), optionally of one key. */
+export interface Filter {
+  start?: Time;
+  end?: Time;
+  key?: Key;
+}
+
+const PAGE_EVENTS = 500;
+
+/** A connection to a cluster, which `connect` returns. Share one within a process. */
+export class Client {
+  readonly schedules: Schedules;
+  readonly #api: Api;
+  readonly #publisher: Publisher;
+  readonly #workers = new Set<Worker>();
+  readonly #publishes = new Set<Promise<unknown>>();
+
+  constructor(api: Api) {
+    this.#api = api;
+    this.#publisher = new Publisher(api);
+    this.schedules = new Schedules(api);
+  }
+
+  /** Create a topic, or confirm that an identical one exists. */
+  async createTopic(topic: string, options: TopicOptions = {}): Promise<Topic> {
+    checkFields("the options", options, ["partitions", "settings"]);
+    return this.#api.call("PUT /topics/{topic}", { path: { topic }, body: options });
+  }
+
+  topic(topic: string): Promise<Topic> {
+    return this.#api.call("GET /topics/{topic}", { path: { topic } });
+  }
+
+  async topics(): Promise<Topic[]> {
+    return (await this.#api.call("GET /topics", {})).topics;
+  }
+
+  /** Change some settings. Null restores a setting's default. */
+  async updateTopic(topic: string, change: Schemas["TopicChange"]): Promise<Topic> {
+    checkFields("the change", change, ["settings"]);
+    return this.#api.call("PATCH /topics/{topic}", { path: { topic }, body: change });
+  }
+
+  /** Delete a topic with its events, groups and schedules. */
+  async deleteTopic(topic: string): Promise<void> {
+    await this.#api.call("DELETE /topics/{topic}", { path: { topic } });
+  }
+
+  /** Publish an event, and resolve once it is durable. */
+  publish(topic: string, event: NewEvent, options: PublishOptions = {}): Promise<Published> {
+    return this.#tracked(this.#publisher.publish(topic, event, options));
+  }
+
+  /** Publish events, not atomically. An error's `details.stored` lists those known to be stored. */
+  publishMany(
+    topic: string,
+    events: readonly NewEvent[],
+    options: PublishOptions = {},
+  ): Promise<Published[]> {
+    return this.#tracked(this.#publisher.publishMany(topic, events, options));
+  }
+
+  /** Return an event, or undefined if the topic has none with this id. */
+  async get<T>(
+    topic: string,
+    id: string,
+    options: Lookup = {},
+  ): Promise<StoredEvent<T> | undefined> {
+    checkFields("the options", options, ["key"]);
+    const request = target(topic, id, options);
+    const event = await this.#api.call("GET /topics/{topic}/event", request).catch(outcomeOf);
+    return typeof event === "string" ? undefined : decodeEvent(event);
+  }
+
+  /** Return an event with its outcome in each group, or undefined if there is none. */
+  async story<T>(topic: string, id: string, options: Lookup = {}): Promise<Story<T> | undefined> {
+    checkFields("the options", options, ["key"]);
+    const request = target(topic, id, options);
+    const story = await this.#api.call("GET /topics/{topic}/story", request).catch(outcomeOf);
+    return typeof story === "string" ? undefined : decodeContent(withId(story));
+  }
+
+  /** Cancel a pending event. */
+  async cancel(topic: string, id: string, options: CancelOptions = {}): Promise<CancelOutcome> {
+    checkFields("the options", options, ["key", "queued", "retries"]);
+    const { path, query } = target(topic, id, options);
+    const request = { path, query: { ...query, queued: options.queued, retries: options.retries } };
+    const change = this.#api.call("DELETE /topics/{topic}/event", request);
+    return (await change.then(({ outcome }) => outcome, outcomeOf)) as CancelOutcome;
+  }
+
+  /** Change a pending event's due time. */
+  async reschedule(topic: string, id: string, to: Due & Lookup): Promise<RescheduleOutcome> {
+    checkFields("the new time", to, ["at", "after", "key"]);
+    const request = { ...target(topic, id, to), body: encodeDue(to) };
+    const change = this.#api.call("PATCH /topics/{topic}/event", request);
+    return (await change.then(({ outcome }) => outcome, outcomeOf)) as RescheduleOutcome;
+  }
+
+  /** List pending events in order of due time. */
+  async *pending<T>(topic: string, filter: Filter = {}): AsyncGenerator<StoredEvent<T>, void> {
+    const where = encodeFilter(filter);
+    for (let cursor: string | null = ""; cursor !== null;) {
+      const request = { path: { topic }, query: { ...where, cursor, limit: PAGE_EVENTS } };
+      const page: Schemas["EventPage"] = await this.#api.call(
+        "GET /topics/{topic}/events",
+        request,
+      );
+      for (const event of page.events) yield decodeEvent(event);
+      cursor = page.next;
+    }
+  }
+
+  async countPending(topic: string, filter: Filter = {}): Promise<number> {
+    const request = { path: { topic }, query: encodeFilter(filter) };
+    return (await this.#api.call("GET /topics/{topic}/count", request)).count;
+  }
+
+  /** Start calling `handler` for a group's due events. Returning acks one; throwing retries it. */
+  worker<T>(
+    topic: string,
+    group: string,
+    handler: Handler<T>,
+    options: WorkerOptions = {},
+  ): Worker {
+    this.#api.checkOpen();
+    const onStop = () => this.#workers.delete(worker);
+    const worker = new Worker(this.#api, { topic, group }, handler as Handler, options, onStop);
+    this.#workers.add(worker);
+    return worker;
+  }
+
+  /** Close the workers, wait for unfinished publishes, and close the connections. */
+  async close(options: CloseOptions = {}): Promise<void> {
+    graceMs(options);
+    const closing = [...this.#workers].map((worker) => worker.close(options));
+    await Promise.allSettled(closing);
+    await Promise.allSettled(this.#publishes);
+    this.#api.close();
+    await Promise.all(closing);
+  }
+
+  async #tracked<T>(publish: Promise<T>): Promise<T> {
+    this.#publishes.add(publish);
+    try {
+      return await publish;
+    } finally {
+      this.#publishes.delete(publish);
+    }
+  }
+}
+
+function target(topic: string, id: string, { key }: Lookup) {
+  return { path: { topic }, query: { message_id: text("id", id), ...encodeKey(key) } };
+}
+
+function encodeFilter(filter: Filter) {
+  checkFields("the filter", filter, ["start", "end", "key"]);
+  const { start, end, key } = filter;
+  return { start: time("start", start), end: time("end", end), ...encodeKey(key) };
+}
+
+/** Return the outcome that an error reports about one event. Others, as about its topic, remain. */
+function outcomeOf(error: unknown): string {
+  const outcome = error instanceof ChronosError ? error.details.outcome : undefined;
+  if (typeof outcome !== "string") throw error;
+  return outcome;
+}

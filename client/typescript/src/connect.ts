@@ -1,0 +1,62 @@
+import { Api } from "./api.js";
+import { Client } from "./client.js";
+import { ChronosError, invalid } from "./errors.js";
+import { Link, type TlsOptions } from "./link.js";
+import { checkFields, text, timerMs, type Duration } from "./values.js";
+
+export interface ConnectOptions {
+  token?: string;
+  /** For https:// URLs. Without `ca`, the authorities that Node trusts apply. */
+  tls?: TlsOptions;
+  /** How long a request is retried. The default is "30s". */
+  timeout?: Duration;
+}
+
+/**
+ * Connect to the HTTP port of any of these nodes, given as an array or separated by commas.
+ * Fails at once if none can be reached, or if the credentials are refused.
+ */
+export async function connect(
+  urls: string | readonly string[],
+  options: ConnectOptions = {},
+): Promise<Client> {
+  checkFields("the options", options, ["token", "tls", "timeout"]);
+  const { tls, timeout = "30s" } = options;
+  if (tls !== undefined) checkFields("tls", tls, ["ca", "cert", "key", "passphrase", "pfx"]);
+  const token = checkToken(options.token);
+  const addresses = [urls].flat().flatMap((some) => text("a node's URL", some).split(","));
+  if (addresses.length === 0) throw invalid("give the URL of a node, such as http://n1:8080");
+  const links = addresses.map((address) => new Link(address.trim(), token, tls));
+  const api = new Api(links, timerMs("timeout", timeout));
+  try {
+    await logIn(api);
+  } catch (error) {
+    api.close();
+    throw error;
+  }
+  return new Client(api);
+}
+
+/** Return a token without the line end of its file. An error must not show it. */
+function checkToken(token: unknown): string | undefined {
+  if (token === undefined) return undefined;
+  if (typeof token === "string" && /^[ -~]+$/.test(token.trim())) return token.trim();
+  throw invalid("token must be a string of printable ASCII characters; omit it if there is none");
+}
+
+async function logIn(api: Api): Promise<void> {
+  let unreached = 0;
+  const identity = await api.retry(
+    (attemptMs) => api.once("GET /whoami", {}, attemptMs),
+    (error) => {
+      unreached = error.status === undefined ? unreached + 1 : 0; // Wait for a starting node.
+      return unreached < api.nodes;
+    },
+  );
+  if (identity.login_required && identity.user === null) {
+    throw new ChronosError(
+      "auth",
+      "the node requires a login: give token, or tls.cert and tls.key",
+    );
+  }
+}

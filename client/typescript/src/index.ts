@@ -1,0 +1,13 @@
+export type { CancelOptions, CancelOutcome, Client, Filter, Lookup } from "./client.js";
+export type { RescheduleOutcome, Topic, TopicOptions } from "./client.js";
+export { connect, type ConnectOptions } from "./connect.js";
+export type { Content, Key, Meta, NewContent } from "./content.js";
+export { ChronosError, type ErrorCode } from "./errors.js";
+export type { Delivery, Due, NewEvent, Published, StoredEvent, Story } from "./events.js";
+export type { TlsOptions } from "./link.js";
+export type { PublishOptions } from "./publisher.js";
+export type { NewSchedule, Schedule, Schedules } from "./schedules.js";
+export type { Duration, Time } from "./values.js";
+export { Reject, RetryLater } from "./worker/failures.js";
+export type { CloseOptions, Handler, WorkerOptions } from "./worker/options.js";
+export type { Worker } from "./worker/worker.js";

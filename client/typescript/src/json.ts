@@ -1,0 +1,86 @@
+// JSON without silent loss: large integers are bigints, and what JSON cannot hold is refused.
+import { randomUUID } from "node:crypto";
+import { types } from "node:util";
+import { invalid } from "./errors.js";
+import { isRecord, shown, text } from "./values.js";
+
+/** Node 20 cannot read or write a number's digits, so a bigint passes as a string with this prefix. */
+const MARK = randomUUID();
+const MARKED = new RegExp(`"${MARK}(-?\\d+)"`, "g");
+const LONG_NUMBER = /(?:^|[\s:,[])-?\d{16}/;
+const TOKEN = /\\.|"|-?\d[\d.eE+-]*/g;
+/** From here on, JavaScript writes a number with an exponent, and readers take it for a float. */
+const EXPONENT_FROM = 1e21;
+
+/** Encode a value. Properties that are `undefined` are left out. */
+export function stringify(name: string, value: unknown): string {
+  function replace(this: Record<string, unknown>, key: string, item: unknown): unknown {
+    if (typeof item === "bigint") return MARK + item.toString();
+    const problem = whyNot(this[key], item, Array.isArray(this));
+    if (problem) {
+      throw invalid(`${name} cannot hold ${shown(this[key])}${key && ` at "${key}"`}: ${problem}`);
+    }
+    text(name, key);
+    return typeof item === "string" ? text(name, item) : item;
+  }
+  try {
+    const json = JSON.stringify(value, replace);
+    return json.includes(MARK) ? json.replace(MARKED, "$1") : json;
+  } catch (error) {
+    if (!(error instanceof TypeError || error instanceof RangeError)) throw error;
+    throw invalid(`${name} cannot be written as JSON: ${error.message}`);
+  }
+}
+
+/** Say why a value would not come back as it is. `item` is the result of its `toJSON`. */
+function whyNot(original: unknown, item: unknown, inArray: boolean): string | undefined {
+  if (ArrayBuffer.isView(original) || types.isAnyArrayBuffer(original)) {
+    return "give bytes as the payload, or encode them as text";
+  }
+  if (types.isDate(original) && Number.isNaN(original.getTime())) return "it would become null";
+  if (typeof item === "number") {
+    if (!Number.isFinite(item)) return "it would become null";
+    const isExact = Math.abs(item) <= Number.MAX_SAFE_INTEGER || Math.abs(item) >= EXPONENT_FROM;
+    return isExact ? undefined : "it may have lost digits; use a bigint or a string";
+  }
+  if (item === undefined) return inArray ? "it would become null" : undefined;
+  const isPlain = typeof item === "string" || typeof item === "boolean" || item === null;
+  if (isPlain || Array.isArray(item) || (isRecord(item) && !types.isNativeError(item))) {
+    return undefined;
+  }
+  return "convert it to an array or a plain object";
+}
+
+/** Decode JSON. Integers that a number cannot hold exactly become bigints. */
+export function parse(json: string): unknown {
+  const value: unknown = JSON.parse(json);
+  return LONG_NUMBER.test(json) ? parseExactly(json) : value;
+}
+
+/** Decode a response. Only headers may hold bigints: a time such as 2^62 stays a number. */
+export function parseResponse(json: string): unknown {
+  const value: unknown = JSON.parse(json);
+  if (LONG_NUMBER.test(json)) copyHeaders(parseExactly(json), value);
+  return value;
+}
+
+function copyHeaders(from: unknown, to: unknown): void {
+  if (typeof from !== "object" || from === null) return;
+  const target = to as Record<string, unknown>;
+  for (const [key, item] of Object.entries(from)) {
+    if (key === "meta") target.meta = item;
+    else copyHeaders(item, target[key]);
+  }
+}
+
+function parseExactly(json: string): unknown {
+  let inString = false;
+  const marked = json.replace(TOKEN, (token) => {
+    if (token === '"') inString = !inString;
+    const isLarge = !inString && /^-?\d+$/.test(token) && !Number.isSafeInteger(Number(token));
+    return isLarge ? `"${MARK}${token}"` : token;
+  });
+  return JSON.parse(marked, (_key, item: unknown) =>
+    typeof item === "string" && item.startsWith(MARK) ? BigInt(item.slice(MARK.length)) : item,
+  );
+}

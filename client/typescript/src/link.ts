@@ -1,0 +1,123 @@
+// The connections to one node, and a single HTTP exchange on them.
+import http from "node:http";
+import https from "node:https";
+import { createSecureContext, type SecureContextOptions } from "node:tls";
+import { ChronosError, invalid, type ErrorCode } from "./errors.js";
+
+/** The authority to trust, and a client certificate. The values are contents, not file names. */
+export type TlsOptions = Pick<SecureContextOptions, "ca" | "cert" | "key" | "passphrase" | "pfx">;
+
+export interface Exchange {
+  method: string;
+  /** The path and query, after `/api/v1`. */
+  target: string;
+  body: string | undefined;
+  /** Whether it must not queue for a connection, or make others queue. */
+  dedicated: boolean;
+}
+
+export interface Reply {
+  status: number;
+  text: string;
+}
+
+const SHARED_CONNECTIONS = 32;
+/** Below a node's default `http_idle_timeout`. */
+const IDLE_MS = 60_000;
+/** A page has up to 8 MiB of payloads, and JSON can take six bytes for one. */
+const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
+const TLS_FAILURE = /CERT|^EPROTO$|^ERR_(TLS|SSL)_|^UNABLE_TO_/;
+const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
+
+export class Link {
+  readonly #url: URL;
+  readonly #prefix: string;
+  readonly #headers: http.OutgoingHttpHeaders;
+  readonly #protocol: typeof http | typeof https;
+  readonly #shared: http.Agent;
+  readonly #dedicated: http.Agent;
+
+  constructor(address: string, token: string | undefined, tls: TlsOptions | undefined) {
+    this.#url = parseUrl(address);
+    this.#prefix = this.#url.pathname.replace(/(\/api\/v1)?\/?$/, "/api/v1");
+    this.#headers = { "content-type": "application/json" };
+    if (token !== undefined) this.#headers.authorization = `Bearer ${token}`;
+    this.#protocol = this.#url.protocol === "https:" ? https : http;
+    if (tls && this.#protocol === http) {
+      throw invalid(`tls is given, but ${this.name} is not encrypted; write https://`);
+    }
+    const options = { keepAlive: true, timeout: IDLE_MS, secureContext: tls && tlsContext(tls) };
+    this.#shared = new this.#protocol.Agent({ ...options, maxSockets: SHARED_CONNECTIONS });
+    this.#dedicated = new this.#protocol.Agent(options);
+  }
+
+  get name(): string {
+    return this.#url.origin;
+  }
+
+  /** Return the response, whatever its status, or throw a retryable error if there is none. */
+  exchange({ method, target, body, dedicated }: Exchange, timeoutMs: number): Promise<Reply> {
+    return new Promise((resolve, reject) => {
+      const agent = dedicated ? this.#dedicated : this.#shared;
+      const options = { method, path: this.#prefix + target, headers: this.#headers, agent };
+      const request = this.#protocol.request(this.#url, options);
+      const fail = (code: ErrorCode, problem: string, cause?: NodeJS.ErrnoException) => {
+        clearTimeout(timer);
+        request.destroy();
+        const details = NOT_CONNECTED.includes(cause?.code ?? "") ? { sent: false } : {};
+        const context = { retryable: true, details, ...(cause && { cause }) };
+        reject(new ChronosError(code, `${this.name}: ${problem}`, context));
+      };
+      const broken = (error: NodeJS.ErrnoException) => {
+        const problem = error.message || String(error.code);
+        if (TLS_FAILURE.test(error.code ?? "")) {
+          fail("tls", `${problem}; check tls.ca, and that the port uses TLS`, error);
+        } else fail("connection_lost", problem, error);
+      };
+      const timer = setTimeout(() => fail("timeout", `no response in ${timeoutMs} ms`), timeoutMs);
+      request.on("error", broken).on("response", (response) => {
+        const chunks: Buffer[] = [];
+        let size = 0;
+        response.on("error", broken).on("data", (chunk: Buffer) => {
+          chunks.push(chunk);
+          size += chunk.length;
+          if (size > RESPONSE_BYTES_MAX) fail("protocol", "the response exceeds 64 MiB");
+        });
+        response.on("end", () => {
+          clearTimeout(timer);
+          resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString() });
+        });
+      });
+      request.end(body);
+    });
+  }
+
+  close(): void {
+    this.#shared.destroy();
+    this.#dedicated.destroy();
+  }
+}
+
+function parseUrl(address: string): URL {
+  const url = URL.canParse(address) ? new URL(address) : undefined;
+  if (address.includes("@") || url?.search || url?.hash) {
+    throw invalid("a node's URL takes no user, password or query; give a token as an option");
+  }
+  if (url?.protocol !== "http:" && url?.protocol !== "https:") {
+    throw invalid(`"${address}" is not the URL of a node's HTTP port, such as http://n1:8080`);
+  }
+  return url;
+}
+
+function tlsContext(tls: TlsOptions) {
+  // Node ignores an authority that is not PEM.
+  if (tls.ca !== undefined && ![tls.ca].flat().every((pem) => pem.includes("-----BEGIN "))) {
+    throw invalid('tls.ca must be the contents of a PEM file, as in readFileSync("ca.pem")');
+  }
+  try {
+    return createSecureContext(tls);
+  } catch (cause) {
+    const message = `tls needs the contents of a matching certificate and key: ${String(cause)}`;
+    throw new ChronosError("invalid_argument", message, { cause });
+  }
+}

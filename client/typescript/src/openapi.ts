@@ -1,0 +1,2131 @@
+// Generated from the OpenAPI document by `make typescript-types`. Do not edit.
+export interface paths {
+    "/topics": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the topics that the caller may describe. */
+        get: operations["list_topics"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a topic's settings and leaders. */
+        get: operations["get_topic"];
+        /** Create a topic, or confirm that an identical one exists. */
+        put: operations["create_topic"];
+        post?: never;
+        /** Delete a topic that is not `protected` and has no consumers, with its events, groups and schedules. */
+        delete: operations["delete_topic"];
+        options?: never;
+        head?: never;
+        /** Change some settings of a topic. */
+        patch: operations["update_topic"];
+        trace?: never;
+    };
+    "/topics/{topic}/events": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the pending events due in [start, end), in order of due time. */
+        get: operations["list_events"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/batch": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Publish several events.
+         * @description The request is not atomic. After an error, `details.stored` lists the indices of the events
+         *     that are known to be stored, and `details.results` has their results if there are any.
+         */
+        post: operations["publish_batch"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/event": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get an event and its state. Any id is safe in the query. */
+        get: operations["get_event_by_query"];
+        put?: never;
+        post?: never;
+        /** Cancel a pending event. Any id is safe in the query. */
+        delete: operations["cancel_event_by_query"];
+        options?: never;
+        head?: never;
+        /** Change a pending event's due time. Any id is safe in the query. */
+        patch: operations["reschedule_event_by_query"];
+        trace?: never;
+    };
+    "/topics/{topic}/count": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Count the pending events due in [start, end). */
+        get: operations["count_events"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/pull": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Lease due events, creating the group if necessary. */
+        post: operations["pull"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/ack": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Acknowledge events durably. A repeated or late ack succeeds too. */
+        post: operations["ack"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/nack": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Report failed deliveries, so that the events are retried or become dead letters. */
+        post: operations["nack"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/release": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Hand events back for delivery at once. This uses up no attempt, and records no failure. */
+        post: operations["release"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/extend": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Extend leases. The status is 409 if some have ended; `details.lost` lists their receipts. */
+        post: operations["extend"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/story": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get an event with its outcome and its failed attempts in each group. */
+        get: operations["get_story"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/schedules": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the schedules that the caller may read, by name. */
+        get: operations["list_schedules"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/schedules/{name}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Get a schedule and its next occurrences. */
+        get: operations["get_schedule"];
+        /** Create a schedule, or replace one that differs. */
+        put: operations["put_schedule"];
+        post?: never;
+        /** Delete a schedule and cancel its pending events. */
+        delete: operations["delete_schedule"];
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/schedules/{name}/pause": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Pause a schedule. */
+        post: operations["pause_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/schedules/{name}/resume": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Resume a schedule. Occurrences missed while it was paused are skipped. */
+        post: operations["resume_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/schedules/{name}/trigger": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Publish one event of a schedule now. Its timetable is unchanged. */
+        post: operations["trigger_schedule"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/whoami": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** Tell whether the node requires a login, and which user the credentials belong to. */
+        get: operations["whoami"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+}
+export type webhooks = Record<string, never>;
+export interface components {
+    schemas: {
+        /**
+         * TopicsReply
+         * @description All topics, sorted by name.
+         */
+        TopicsReply: {
+            /** @description The topics. */
+            topics: components["schemas"]["TopicInfo"][];
+        };
+        /**
+         * TopicInfo
+         * @description A topic with its settings and partition leaders.
+         *
+         *     `leaders[p]` is the "host:port" of partition p's leader. It is empty on a standalone node, and
+         *     while the partition has no leader.
+         */
+        TopicInfo: {
+            /** @description The name. */
+            name: string;
+            /** @description The number of partitions. */
+            partitions: number;
+            /** @description Topic settings by name. Requests also take text such as "5m", "10GB" or "all". */
+            settings: {
+                [key: string]: number;
+            };
+            /** @description The address of each partition's leader; empty if standalone or leaderless. */
+            leaders: string[];
+            /** @description When it was created, in epoch ms. */
+            created_ms: number;
+        };
+        /**
+         * ProblemDetails
+         * @description An error. `code` is stable, and `detail` is for people.
+         */
+        ProblemDetails: {
+            /** @description Always "about:blank". */
+            type: string;
+            /** @description The name of the HTTP status. */
+            title: string;
+            /** @description The HTTP status. */
+            status: number;
+            /** @description What failed and what to do, for people. */
+            detail: string;
+            /** @description A stable name for the kind of error. */
+            code: string;
+            /** @description Whether the same request may succeed later. */
+            retryable: boolean;
+            /** @description Context for programs, such as `lost`, `needs`, `outcome`, `stored` or `results`. */
+            details: {
+                [key: string]: unknown;
+            };
+        };
+        /**
+         * TopicChange
+         * @description The settings to change. Null restores a setting's default.
+         */
+        TopicChange: {
+            /** @description Topic settings by name. Requests also take text such as "5m", "10GB" or "all". */
+            settings: {
+                [key: string]: number | boolean | string | null;
+            };
+        };
+        /**
+         * EventPage
+         * @description A page of events. The listing is complete only when `next` is null.
+         */
+        EventPage: {
+            /** @description The events. */
+            events: components["schemas"]["Event"][];
+            /** @description The `cursor` with which to continue; null at the end. */
+            next: string | null;
+        };
+        /**
+         * Event
+         * @description A stored event. `state` is "pending", "fired" or "cancelled". Times are epoch ms.
+         */
+        Event: {
+            /** @description The event's id. */
+            message_id: string;
+            /**
+             * @description Whether the event still waits, has come due, or was cancelled.
+             * @enum {string}
+             */
+            state: "pending" | "fired" | "cancelled";
+            /** @description The partition's number, from 0. */
+            partition: number;
+            /** @description The event's place in its partition's publish order. */
+            offset: number;
+            /** @description The due time, in epoch ms. */
+            schedule_ts: number;
+            /** @description When the event was stored, in epoch ms. */
+            published_ts: number;
+            /** @description When the event expires, in epoch ms; null for never. */
+            expires_ts: number | null;
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string;
+            /** @description The payload, as text. */
+            payload?: string;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string;
+            /** @description The size of the whole payload. */
+            payload_bytes: number;
+            /** @description The headers. */
+            meta: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+        };
+        /**
+         * Binary
+         * @description A binary header value.
+         */
+        Binary: {
+            /** @description The bytes, in base64. */
+            base64: string;
+        };
+        /**
+         * PublishedBatch
+         * @description One result per event, in the order of the request.
+         */
+        PublishedBatch: {
+            /** @description One result per event. */
+            results: components["schemas"]["Published"][];
+        };
+        /**
+         * Published
+         * @description Where an event is stored. For a duplicate, `offset` and `state` are the original's.
+         */
+        Published: {
+            /** @description The event's id. */
+            message_id: string;
+            /** @description The partition's number, from 0. */
+            partition: number;
+            /** @description The event's place in its partition's publish order. */
+            offset: number;
+            /** @description Whether the id was already stored, so that nothing was added. */
+            duplicate: boolean;
+            /** @description The state of the original if this is a duplicate, or else null. */
+            state: ("pending" | "fired" | "cancelled") | null;
+            /** @description The due time in epoch ms, which is the time of the request if none was given. Null for a duplicate, which keeps the original's. */
+            schedule_ts: number | null;
+        };
+        /**
+         * NewEvents
+         * @description The events to publish.
+         */
+        NewEvents: {
+            /** @description The events. */
+            events: components["schemas"]["NewEvent"][];
+        };
+        /**
+         * NewEvent
+         * @description An event with one of `payload`, `payload_base64` and `json`. By default it is due now.
+         */
+        NewEvent: {
+            /** @description The id, which makes the request safe to repeat. The default is random. */
+            message_id?: string | number | null;
+            /** @description Another name for `message_id`. */
+            id?: string | number | null;
+            /** @description When the event is due. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+            at?: (number | string) | null;
+            /** @description The delay until the event is due, in place of `at`. Seconds, or text such as "1h30m". */
+            after?: (number | string) | null;
+            /** @description When the event expires, and is no longer delivered. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+            expires_at?: (number | string) | null;
+            /** @description How long after its due time the event expires, in place of `expires_at`. Seconds, or text such as "1h30m". */
+            expires_after?: (number | string) | null;
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string | number | null;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string | null;
+            /** @description The payload, as text. */
+            payload?: string | null;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string | null;
+            /** @description Any JSON value as the payload, in place of `payload`. */
+            json?: unknown;
+            /** @description The headers. */
+            meta?: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+        };
+        /**
+         * Changed
+         * @description The durable outcome: "cancelled", "rescheduled", or "partly_cancelled" if a group had started.
+         */
+        Changed: {
+            /** @description The event's id. */
+            message_id: string;
+            /**
+             * @description What was done to the event.
+             * @enum {string}
+             */
+            outcome: "cancelled" | "partly_cancelled" | "rescheduled";
+        };
+        /**
+         * NewTime
+         * @description The new due time, as one of `at` and `after`.
+         */
+        NewTime: {
+            /** @description When the event is due. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+            at?: (number | string) | null;
+            /** @description The delay until the event is due, in place of `at`. Seconds, or text such as "1h30m". */
+            after?: (number | string) | null;
+        };
+        /**
+         * Count
+         * @description The number of matching events.
+         */
+        Count: {
+            /** @description The number of items that match or were changed. */
+            count: number;
+        };
+        /**
+         * Deliveries
+         * @description The leased events; none if the wait ended first.
+         */
+        Deliveries: {
+            /** @description The events. */
+            events: components["schemas"]["Delivery"][];
+        };
+        /**
+         * Delivery
+         * @description A leased event. It is delivered again unless `receipt` is acked within `lease_ms`.
+         */
+        Delivery: {
+            /** @description The event's id. */
+            message_id: string;
+            /**
+             * @description Whether the event still waits, has come due, or was cancelled.
+             * @enum {string}
+             */
+            state: "pending" | "fired" | "cancelled";
+            /** @description The partition's number, from 0. */
+            partition: number;
+            /** @description The event's place in its partition's publish order. */
+            offset: number;
+            /** @description The due time, in epoch ms. */
+            schedule_ts: number;
+            /** @description When the event was stored, in epoch ms. */
+            published_ts: number;
+            /** @description When the event expires, in epoch ms; null for never. */
+            expires_ts: number | null;
+            /** @description Identifies this delivery in an ack, nack, release or extend. */
+            receipt: string;
+            /** @description The number of this delivery to the group, from 1. */
+            attempt: number;
+            /** @description The event's place in its partition's delivery order. */
+            position: number;
+            /** @description The time within which to ack, nack or extend. */
+            lease_ms: number;
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string;
+            /** @description The payload, as text. */
+            payload?: string;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string;
+            /** @description The size of the whole payload. */
+            payload_bytes: number;
+            /** @description The headers. */
+            meta: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+        };
+        /**
+         * WorkerName
+         * @description The process that handles events, as their stories show it.
+         */
+        WorkerName: {
+            /** @description The member's host; may be empty. */
+            host: string;
+            /** @description The process id. */
+            pid: number;
+            /** @description The name of the program or library; by default "http". */
+            client?: string | null;
+            /** @description Tells the workers of one process apart. */
+            member?: string | null;
+        };
+        /**
+         * Receipts
+         * @description The receipts of pulled events.
+         */
+        Receipts: {
+            /** @description The `receipt` of each delivery. */
+            receipts: string[];
+        };
+        /**
+         * Extension
+         * @description Deliveries whose leases should last for at least `lease` from now.
+         */
+        Extension: {
+            /** @description The `receipt` of each delivery. */
+            receipts: string[];
+            /** @description How long from now the leases should last, at least. Seconds, or text such as "1h30m". */
+            lease: number | string;
+            /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
+            worker?: components["schemas"]["WorkerName"] | null;
+        };
+        /**
+         * Story
+         * @description An event, and once it has fired, its outcome in each group.
+         *
+         *     It is `withdrawn` if no group receives it, including those that are created later.
+         */
+        Story: {
+            /** @description The event's id. */
+            message_id: string;
+            /**
+             * @description Whether the event still waits, has come due, or was cancelled.
+             * @enum {string}
+             */
+            state: "pending" | "fired" | "cancelled";
+            /** @description The partition's number, from 0. */
+            partition: number;
+            /** @description The event's place in its partition's publish order. */
+            offset: number;
+            /** @description The due time, in epoch ms. */
+            schedule_ts: number;
+            /** @description When the event was stored, in epoch ms. */
+            published_ts: number;
+            /** @description When the event expires, in epoch ms; null for never. */
+            expires_ts: number | null;
+            /** @description The event's place in its partition's delivery order. */
+            position: number | null;
+            /** @description When the event fired, in epoch ms. */
+            fired_ts: number | null;
+            /** @description Whether no group receives the event, including those that are created later. */
+            withdrawn: boolean;
+            /** @description The outcome in each group; empty unless the event has fired. */
+            groups: components["schemas"]["GroupOutcome"][];
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string;
+            /** @description The payload, as text. */
+            payload?: string;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string;
+            /** @description The size of the whole payload. */
+            payload_bytes: number;
+            /** @description The headers. */
+            meta: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+        };
+        /**
+         * GroupOutcome
+         * @description What became of a fired event in one consumer group.
+         *
+         *     Attributes:
+         *         state: "waiting", "running", "retrying", "acked", "expired", "withdrawn" or "dead";
+         *             "skipped" if the group began after the event; "finished" if a version before 0.3.0
+         *             settled it, which kept no reason.
+         *         attempt: The running attempt, or the next one of a retry; otherwise 0.
+         *         next_ts: When the retry is due, in epoch ms.
+         *         worker: The member that runs the event, or has it in its buffer.
+         *         letter_id: The id of a dead event's letter in the dead-letter topic.
+         *         letter_state: "listed", "redriven" or "purged"; None if the letter cannot be found now.
+         *         failures: The last ten failed attempts, oldest first.
+         *         paused: Whether the group is paused, so that it starts no attempt.
+         */
+        GroupOutcome: {
+            /** @description The consumer group's name. */
+            group: string;
+            /**
+             * @description What became of the event in this group.
+             * @enum {string}
+             */
+            state: "waiting" | "running" | "retrying" | "acked" | "expired" | "withdrawn" | "dead" | "skipped" | "finished";
+            /** @description The running attempt, or the next one of a retry; otherwise 0. */
+            attempt: number;
+            /** @description When the retry is due, in epoch ms. */
+            next_ts: number | null;
+            /** @description The member that has or had the event, if known. */
+            worker: components["schemas"]["WorkerInfo"] | null;
+            /** @description The id of the event's dead letter. */
+            letter_id: string | null;
+            /** @description What became of the dead letter; null if unknown. */
+            letter_state: ("listed" | "redriven" | "purged") | null;
+            /** @description The last ten failed attempts, oldest first. */
+            failures: components["schemas"]["FailedAttempt"][];
+            /** @description Whether the group is paused, so that it starts no attempt. */
+            paused: boolean;
+        };
+        /**
+         * WorkerInfo
+         * @description The group member that was given an event; see `GroupMember`.
+         */
+        WorkerInfo: {
+            /** @description The name that the member's client gave. */
+            client: string;
+            /** @description The member's id across nodes; may be empty. */
+            member: string;
+            /** @description The member's host; may be empty. */
+            host: string;
+            /** @description The member's process id; 0 if unknown. */
+            pid: number;
+        };
+        /**
+         * FailedAttempt
+         * @description A delivery that was nacked, timed out or crashed its consumer.
+         *
+         *     The exception's type, place and traceback are empty if the consumer reported none. `counts` is
+         *     false if the attempt did not count towards `max_attempts`.
+         */
+        FailedAttempt: {
+            /** @description The number of this delivery to the group, from 1. */
+            attempt: number;
+            /** @description When the attempt failed, in epoch ms. */
+            failed_ts: number;
+            /** @description Why the attempt failed. */
+            reason: string;
+            /** @description The exception's type; may be empty. */
+            error_type: string;
+            /** @description Where the exception was raised; may be empty. */
+            error_place: string;
+            /** @description The exception's traceback, without its middle if over 8,192 characters. */
+            traceback: string;
+            /** @description Whether the attempt counts towards `max_attempts`. */
+            counts: boolean;
+            /** @description The member that has or had the event, if known. */
+            worker: components["schemas"]["WorkerInfo"] | null;
+        };
+        /**
+         * SchedulePage
+         * @description A page of schedules. The listing is complete only when `next` is null.
+         */
+        SchedulePage: {
+            /** @description The schedules. */
+            schedules: components["schemas"]["Schedule"][];
+            /** @description The `cursor` with which to continue; null at the end. */
+            next: string | null;
+        };
+        /**
+         * Schedule
+         * @description A recurring schedule. `next_runs` excludes jitter, and is empty while it is paused.
+         */
+        Schedule: {
+            /** @description The name. */
+            name: string;
+            /** @description The topic's name. */
+            topic: string;
+            /** @description The cron expression. */
+            cron: string | null;
+            /** @description The interval; null for a cron schedule. */
+            every_ms: number | null;
+            /** @description The IANA time zone of the cron expression. */
+            tz: string;
+            /**
+             * @description What to do with a local time that daylight saving omits.
+             * @enum {string}
+             */
+            gap: "auto" | "skip" | "shift";
+            /**
+             * @description What to do with a local time that daylight saving repeats.
+             * @enum {string}
+             */
+            fold: "auto" | "first" | "last" | "both";
+            /** @description When the schedule starts, in epoch ms. */
+            start_ms: number | null;
+            /** @description When the schedule ends, in epoch ms. */
+            end_ms: number | null;
+            /** @description The most by which an occurrence is delayed, to spread load. */
+            jitter_ms: number;
+            /** @description The missed occurrences to publish: "all", "latest", "none" or a maximum age. */
+            catch_up: string;
+            /** @description Whether the schedule is paused. */
+            paused: boolean;
+            /** @description Increases when the schedule changes. */
+            generation: number;
+            /** @description When the schedule was stored, in epoch ms. */
+            put_ts: number;
+            /** @description The next occurrence in epoch ms, if there is one. */
+            next_ts: number | null;
+            /** @description The next occurrences, in epoch ms. */
+            next_runs: number[];
+            /** @description The latest past occurrence since the schedule was changed or resumed, in epoch ms. */
+            last_ts: number | null;
+            /** @description The id of the event of `last_ts`, which exists unless that run was skipped. */
+            last_id: string | null;
+            /** @description Why the schedule may not run at the local times that it suggests. */
+            warning: string | null;
+            /** @description How long after its due time each event expires, in ms; null for never. */
+            expires_after_ms: number | null;
+            /**
+             * @description Whether a run is skipped while the previous one is unfinished.
+             * @enum {string}
+             */
+            overlap: "allow" | "skip";
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string;
+            /** @description The payload, as text. */
+            payload?: string;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string;
+            /** @description The size of the whole payload. */
+            payload_bytes: number;
+            /** @description The headers. */
+            meta: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+        };
+        /**
+         * Triggered
+         * @description The event that a schedule has published on request.
+         */
+        Triggered: {
+            /** @description The event's id. */
+            message_id: string;
+        };
+        /**
+         * Identity
+         * @description The caller's user, which is null without a login, and the node's clock.
+         */
+        Identity: {
+            /** @description Whether the node requires authentication. */
+            login_required: boolean;
+            /** @description The caller's user; null without a login. */
+            user: string | null;
+            /** @description The node's clock, in epoch ms. */
+            now_ms: number;
+        };
+    };
+    responses: never;
+    parameters: never;
+    requestBodies: never;
+    headers: never;
+    pathItems: never;
+}
+export type $defs = Record<string, never>;
+export interface operations {
+    list_topics: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TopicsReply"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    get_topic: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TopicInfo"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    create_topic: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": {
+                    /**
+                     * @description The number of partitions.
+                     * @default 1
+                     */
+                    partitions?: number;
+                    /** @description Topic settings by name. Requests also take text such as "5m", "10GB" or "all". */
+                    settings?: {
+                        [key: string]: number | boolean | string;
+                    };
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TopicInfo"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    delete_topic: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    update_topic: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["TopicChange"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["TopicInfo"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    list_events: {
+        parameters: {
+            query?: {
+                /** @description Text that the id, key, headers or payload must contain, in any ASCII case. */
+                contains?: string;
+                /** @description The most items to return. */
+                limit?: number;
+                /** @description The `next` of the previous page. */
+                cursor?: string;
+                /** @description Cut payloads to this many bytes. */
+                max_payload?: number;
+                /** @description The event's key, as text. Events with the same key share a partition. */
+                key?: string | number;
+                /** @description The key in base64, in place of `key`. */
+                key_base64?: string;
+                /** @description The start of the range, inclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                start?: number | string;
+                /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                end?: number | string;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["EventPage"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    publish_batch: {
+        parameters: {
+            query?: {
+                /** @description The replicas to wait for. The default is the topic's setting. */
+                acks?: "all" | "leader" | "quorum";
+                /** @description Whether to replace pending events that have the same ids. */
+                replace?: boolean;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["NewEvents"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["PublishedBatch"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    get_event_by_query: {
+        parameters: {
+            query: {
+                /** @description Cut payloads to this many bytes. */
+                max_payload?: number;
+                /** @description The event's key, as text. Events with the same key share a partition. */
+                key?: string | number;
+                /** @description The key in base64, in place of `key`. */
+                key_base64?: string;
+                /** @description The event's id. */
+                message_id: string;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Event"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    cancel_event_by_query: {
+        parameters: {
+            query: {
+                /** @description Whether to withdraw due events too, from the groups that have not started them. */
+                queued?: boolean;
+                /** @description Whether to do what `queued` does, and also stop the retries that wait. */
+                retries?: boolean;
+                /** @description The event's key, as text. Events with the same key share a partition. */
+                key?: string | number;
+                /** @description The key in base64, in place of `key`. */
+                key_base64?: string;
+                /** @description The event's id. */
+                message_id: string;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Changed"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    reschedule_event_by_query: {
+        parameters: {
+            query: {
+                /** @description The event's key, as text. Events with the same key share a partition. */
+                key?: string | number;
+                /** @description The key in base64, in place of `key`. */
+                key_base64?: string;
+                /** @description The event's id. */
+                message_id: string;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": components["schemas"]["NewTime"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Changed"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    count_events: {
+        parameters: {
+            query?: {
+                /** @description The event's key, as text. Events with the same key share a partition. */
+                key?: string | number;
+                /** @description The key in base64, in place of `key`. */
+                key_base64?: string;
+                /** @description The start of the range, inclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                start?: number | string;
+                /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                end?: number | string;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Count"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    pull: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": {
+                    /**
+                     * @description The most items to return.
+                     * @default 1
+                     */
+                    limit?: number;
+                    /**
+                     * @description How long to wait for the first event, at most 60 s. Seconds, or text such as "1h30m".
+                     * @default 0
+                     */
+                    wait?: number | string;
+                    /** @description How the group's members share its events. */
+                    mode?: ("fair" | "keyed" | "shared") | null;
+                    /**
+                     * @description Where a new group starts: "earliest", "latest" or a time. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now".
+                     * @default earliest
+                     */
+                    start?: number | string;
+                    /** @description The process to name in the stories of the events. */
+                    worker?: components["schemas"]["WorkerName"] | null;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Deliveries"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    ack: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Receipts"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    nack: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": {
+                    /** @description The `receipt` of each delivery. */
+                    receipts: string[];
+                    /** @description The time until the next attempt, in place of the topic's backoff. Seconds, or text such as "1h30m". */
+                    delay?: (number | string) | null;
+                    /**
+                     * @description Why the attempt failed. The first 1,024 characters are kept.
+                     * @default
+                     */
+                    reason?: string;
+                    /**
+                     * @description Whether to end the retries and make the events dead letters.
+                     * @default false
+                     */
+                    dead_letter?: boolean;
+                    /**
+                     * @description Whether the attempt counts towards `max_attempts`.
+                     * @default true
+                     */
+                    counts?: boolean;
+                    /**
+                     * @description The exception's type; may be empty.
+                     * @default
+                     */
+                    error_type?: string;
+                    /**
+                     * @description Where the exception was raised; may be empty.
+                     * @default
+                     */
+                    error_place?: string;
+                    /**
+                     * @description The exception's traceback, without its middle if over 8,192 characters.
+                     * @default
+                     */
+                    traceback?: string;
+                    /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
+                    worker?: components["schemas"]["WorkerName"] | null;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    release: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": {
+                    /** @description The `receipt` of each delivery. */
+                    receipts: string[];
+                    /**
+                     * @description Whether a handler had the events. Only then does their `attempt` grow.
+                     * @default false
+                     */
+                    started?: boolean;
+                    /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
+                    worker?: components["schemas"]["WorkerName"] | null;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    extend: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Extension"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    get_story: {
+        parameters: {
+            query: {
+                /** @description Cut payloads to this many bytes. */
+                max_payload?: number;
+                /** @description The event's key, as text. Events with the same key share a partition. */
+                key?: string | number;
+                /** @description The key in base64, in place of `key`. */
+                key_base64?: string;
+                /** @description The event's id. */
+                message_id: string;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Story"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    list_schedules: {
+        parameters: {
+            query?: {
+                /** @description The number of upcoming occurrences to return. */
+                runs?: number;
+                /** @description The most items to return. */
+                limit?: number;
+                /** @description The `next` of the previous page. */
+                cursor?: string;
+                /** @description Cut payloads to this many bytes. */
+                max_payload?: number;
+            };
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["SchedulePage"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    get_schedule: {
+        parameters: {
+            query?: {
+                /** @description The number of upcoming occurrences to return. */
+                runs?: number;
+            };
+            header?: never;
+            path: {
+                /** @description The name. */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Schedule"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    put_schedule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The name. */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": {
+                    /** @description The topic's name. */
+                    topic: string;
+                    /** @description The cron expression. */
+                    cron?: string | null;
+                    /** @description The interval, in place of `cron`. Seconds, or text such as "1h30m". */
+                    every?: (number | string) | null;
+                    /**
+                     * @description The IANA time zone of the cron expression.
+                     * @default UTC
+                     */
+                    tz?: string;
+                    /**
+                     * @description What to do with a local time that daylight saving omits.
+                     * @default auto
+                     * @enum {unknown}
+                     */
+                    gap?: "auto" | "shift" | "skip";
+                    /**
+                     * @description What to do with a local time that daylight saving repeats.
+                     * @default auto
+                     * @enum {unknown}
+                     */
+                    fold?: "auto" | "both" | "first" | "last";
+                    /**
+                     * @description The missed occurrences to publish: "all", "latest", "none" or a maximum age. Seconds, or text such as "1h30m".
+                     * @default all
+                     */
+                    catch_up?: number | string;
+                    /**
+                     * @description The most by which an occurrence is delayed, to spread load. Seconds, or text such as "1h30m".
+                     * @default 0
+                     */
+                    jitter?: number | string;
+                    /** @description When the schedule starts. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    start?: (number | string) | null;
+                    /** @description When the schedule ends. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    end?: (number | string) | null;
+                    /** @description Whether the schedule is paused. */
+                    paused?: boolean | null;
+                    /** @description How long after its due time each event expires. Seconds, or text such as "1h30m". */
+                    expires_after?: (number | string) | null;
+                    /**
+                     * @description Whether a run is skipped while the previous one is unfinished.
+                     * @default allow
+                     * @enum {unknown}
+                     */
+                    overlap?: "allow" | "skip";
+                    /** @description The event's key, as text. Events with the same key share a partition. */
+                    key?: string | number | null;
+                    /** @description The key in base64, in place of `key`. */
+                    key_base64?: string | null;
+                    /** @description The payload, as text. */
+                    payload?: string | null;
+                    /** @description The payload in base64, in place of `payload`. */
+                    payload_base64?: string | null;
+                    /** @description Any JSON value as the payload, in place of `payload`. */
+                    json?: unknown;
+                    /** @description The headers. */
+                    meta?: {
+                        [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+                    };
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Schedule"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    delete_schedule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The name. */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    pause_schedule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The name. */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Schedule"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    resume_schedule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The name. */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Schedule"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    trigger_schedule: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The name. */
+                name: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Triggered"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    whoami: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Identity"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+}

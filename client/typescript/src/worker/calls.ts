@@ -1,0 +1,112 @@
+// The calls of a handler: their timeouts, their signals, and the verdict of each.
+import { ChronosError } from "../errors.js";
+import { nackFor, Reject, RetryLater } from "./failures.js";
+import type { Verdict } from "./group.js";
+import type { Lease } from "./leases.js";
+import type { Handler, Report } from "./options.js";
+
+interface Call {
+  readonly controller: AbortController;
+  readonly timer: NodeJS.Timeout;
+  /** Whether it got its verdict before it returned, at its timeout or at an interruption. */
+  isSettled: boolean;
+}
+
+interface Host {
+  handler: Handler;
+  timeoutMs: number;
+  report: Report;
+  settle(lease: Lease, verdict: Verdict): void;
+  /** Called whenever `running` or `unsettled` has decreased. */
+  onProgress(): void;
+}
+
+/** The weight of the latest call in the mean duration. */
+const SMOOTHING = 0.2;
+
+export class Calls {
+  /** The recent mean duration of a call; undefined before the first one ends. */
+  meanMs: number | undefined;
+  readonly #host: Host;
+  readonly #calls = new Map<Lease, Call>();
+
+  constructor(host: Host) {
+    this.#host = host;
+  }
+
+  /** The calls that have not returned. An aborted one counts, because nothing can stop it. */
+  get running(): number {
+    return this.#calls.size;
+  }
+
+  /** Whether the outcome of some running call still matters. */
+  get unsettled(): boolean {
+    return [...this.#calls.values()].some((call) => !call.isSettled);
+  }
+
+  start(lease: Lease): void {
+    const timer = setTimeout(() => this.#timeOut(lease, call), this.#host.timeoutMs);
+    const call = { controller: new AbortController(), timer, isSettled: false };
+    this.#calls.set(lease, call);
+    void this.#run(lease, call);
+  }
+
+  /** Abort the call of an event, if it has one. If that succeeds anyway, its ack still counts. */
+  abort(lease: Lease, reason: ChronosError): void {
+    this.#calls.get(lease)?.controller.abort(reason);
+  }
+
+  /** Abort all calls, and hand their events back. */
+  interrupt(): void {
+    for (const [lease, call] of this.#calls) {
+      const reason = new ChronosError("closed", "the worker's grace period ended during the call");
+      this.#end(lease, call, { release: { started: true } }, reason);
+    }
+  }
+
+  async #run(lease: Lease, call: Call): Promise<void> {
+    const { controller } = call;
+    const { handler, report } = this.#host;
+    const startedAt = performance.now();
+    try {
+      await handler(lease.event, {
+        get signal() {
+          return controller.signal; // Node creates it on first use, which is slow.
+        },
+      });
+      if (!call.isSettled) this.#host.settle(lease, "ack");
+    } catch (error) {
+      const isIntended = error instanceof RetryLater || error instanceof Reject;
+      if (!isIntended && !isAbort(error, controller.signal)) report(error, lease.event);
+      if (!call.isSettled) this.#host.settle(lease, { nack: nackFor(error) });
+    } finally {
+      clearTimeout(call.timer);
+      this.#calls.delete(lease);
+      const tookMs = performance.now() - startedAt;
+      this.meanMs = SMOOTHING * tookMs + (1 - SMOOTHING) * (this.meanMs ?? tookMs);
+      this.#host.onProgress();
+    }
+  }
+
+  #timeOut(lease: Lease, call: Call): void {
+    const reason = `the handler exceeded its timeout of ${this.#host.timeoutMs} ms`;
+    const error = new ChronosError("timeout", `${reason}; it keeps its place until it returns`);
+    this.#end(lease, call, { nack: { reason, error_type: "TimeoutError" } }, error);
+  }
+
+  #end(lease: Lease, call: Call, verdict: Verdict, reason: ChronosError): void {
+    if (call.isSettled) return;
+    call.isSettled = true;
+    clearTimeout(call.timer);
+    this.#host.settle(lease, verdict);
+    this.#host.report(reason, lease.event);
+    call.controller.abort(reason);
+    this.#host.onProgress();
+  }
+}
+
+/** Tell whether an error only passes on the signal's reason, as `fetch` and Node's own APIs do. */
+function isAbort(error: unknown, signal: AbortSignal): boolean {
+  const cause = error instanceof Error ? error.cause : undefined;
+  return signal.aborted && (error === signal.reason || cause === signal.reason);
+}

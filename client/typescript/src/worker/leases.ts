@@ -1,0 +1,134 @@
+// The events that a worker holds, and the renewal of their leases.
+import type { Schemas } from "../api.js";
+import { decodeContent } from "../content.js";
+import { ChronosError, isRetryable } from "../errors.js";
+import { withId, type Delivery } from "../events.js";
+import { lostReceipts, RECEIPTS_MAX, type Group } from "./group.js";
+
+export interface Lease {
+  readonly event: Delivery;
+  /** The times here are those of `performance.now()`. */
+  readonly receivedAt: number;
+  receipt: string;
+  renewAt: number;
+  endsAt: number;
+}
+
+const EXTENSION_MS_MAX = 12 * 3_600_000;
+const TICK_MS_MAX = 250;
+
+export class Leases {
+  readonly #group: Group;
+  readonly #onLost: (lease: Lease, error: ChronosError) => void;
+  readonly #held = new Map<string, Lease>();
+  #timer: NodeJS.Timeout | undefined;
+  #tickMs = Infinity;
+
+  constructor(group: Group, onLost: (lease: Lease, error: ChronosError) => void) {
+    this.#group = group;
+    this.#onLost = onLost;
+  }
+
+  /**
+   * Keep a delivery's lease until it is dropped. Return undefined if the event is already held:
+   * a new leader delivers it again, and the call that has it then continues on the new lease.
+   */
+  hold({ receipt, ...delivery }: Schemas["Delivery"]): Lease | undefined {
+    const receivedAt = performance.now();
+    const times = term(receivedAt, delivery.lease_ms);
+    this.#tickWithin(delivery.lease_ms / 20);
+    const known = this.#held.get(placeOf(delivery));
+    if (known) {
+      Object.assign(known, { receipt, ...times });
+      return undefined;
+    }
+    const event: Delivery = decodeContent(withId(delivery));
+    const lease = { event, receivedAt, receipt, ...times };
+    this.#held.set(placeOf(event), lease);
+    return lease;
+  }
+
+  /** Stop renewing a lease, and return whether it was still held. */
+  drop(lease: Lease): boolean {
+    return this.#isHeld(lease) && this.#held.delete(placeOf(lease.event));
+  }
+
+  /** Return whether a lease is held and has time left. One that has run out is reported. */
+  check(lease: Lease): boolean {
+    if (performance.now() < lease.endsAt) return this.#isHeld(lease);
+    this.#lose(lease, "it ran out; no node renewed it in time, or the event loop was blocked");
+    return false;
+  }
+
+  close(): void {
+    clearInterval(this.#timer);
+    this.#tickMs = Infinity;
+  }
+
+  #isHeld(lease: Lease): boolean {
+    return this.#held.get(placeOf(lease.event)) === lease;
+  }
+
+  #tickWithin(ms: number): void {
+    if (Math.min(ms, TICK_MS_MAX) >= this.#tickMs) return;
+    clearInterval(this.#timer);
+    this.#tickMs = Math.min(ms, TICK_MS_MAX);
+    this.#timer = setInterval(() => this.#tick(), this.#tickMs);
+  }
+
+  /** Renew by partition, so that one without a leader delays no other. */
+  #tick(): void {
+    if (this.#held.size === 0) this.close();
+    const due = new Map<number, Lease[]>();
+    for (const lease of this.#held.values()) {
+      const { partition } = lease.event;
+      if (this.check(lease) && performance.now() >= lease.renewAt) {
+        if (!due.has(partition)) due.set(partition, []);
+        due.get(partition)?.push(lease);
+      }
+    }
+    for (const leases of due.values()) {
+      while (leases.length > 0) void this.#renew(leases.splice(0, RECEIPTS_MAX));
+    }
+  }
+
+  /** Make one attempt. If it fails or is slow, a later tick makes another while there is time. */
+  async #renew(leases: Lease[]): Promise<void> {
+    const sent = new Map(leases.map((lease) => [lease.receipt, lease]));
+    const ms = Math.min(EXTENSION_MS_MAX, Math.max(...leases.map(({ event }) => event.lease_ms)));
+    const sentAt = performance.now();
+    for (const lease of leases) lease.renewAt = sentAt + ms / 5;
+    let lost = new Set<string>();
+    let why = "it ended in a failover, an ack timeout or a reset of the group";
+    try {
+      await this.#group.extend([...sent.keys()], ms, ms / 6);
+    } catch (error) {
+      if (isRetryable(error)) {
+        for (const lease of leases) lease.renewAt = Math.min(lease.renewAt, sentAt + ms / 20);
+        return;
+      }
+      lost = new Set(lostReceipts(error) ?? sent.keys());
+      if (!lostReceipts(error)) why = `its renewal was refused: ${String(error)}`;
+    }
+    for (const [receipt, lease] of sent) {
+      if (receipt !== lease.receipt) continue;
+      if (lost.has(receipt)) this.#lose(lease, why);
+      else if (sentAt + ms > lease.endsAt) Object.assign(lease, term(sentAt, ms));
+    }
+  }
+
+  #lose(lease: Lease, why: string): void {
+    if (!this.drop(lease)) return;
+    const message = `the lease was lost, so the event may be delivered again: ${why}`;
+    this.#onLost(lease, new ChronosError("lease_lost", message));
+  }
+}
+
+/** Return the times of a lease that begins at `from`. Two thirds of it are left for its renewal. */
+function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
+  return { renewAt: from + ms - (Math.min(ms, EXTENSION_MS_MAX) * 2) / 3, endsAt: from + ms };
+}
+
+function placeOf({ partition, offset }: { partition: number; offset: number }): string {
+  return `${partition}/${offset}`;
+}

@@ -1,0 +1,66 @@
+// A worker's options, with their checks and defaults.
+import { invalid } from "../errors.js";
+import type { Delivery } from "../events.js";
+import { checkFields, integer, shown, time, timerMs, type Duration, type Time } from "../values.js";
+
+/** `signal` is aborted at the timeout, when the lease is lost, and at the end of the grace period. */
+export type Handler<T = unknown> = (
+  event: Delivery<T>,
+  context: { signal: AbortSignal },
+) => unknown;
+
+export interface WorkerOptions {
+  /** The most simultaneous calls. The default is 1. */
+  concurrency?: number;
+  /** The limit of one call, until which its lease is renewed. The default is "5m". */
+  timeout?: Duration;
+  /** The most events to fetch ahead, if the handler is fast. The default is 256. */
+  prefetch?: number;
+  /** The group's mode. The default is the existing one, or else "shared". */
+  mode?: "shared" | "keyed" | "fair";
+  /** Where a new group starts: "earliest" (default), "latest" or a time. */
+  start?: Time;
+  /** Gets the errors that the worker survives. By default they go to `console.error`. */
+  onError?: (error: unknown, event?: Delivery) => unknown;
+}
+
+export interface CloseOptions {
+  /** How long running calls may go on. The default is "25s". */
+  grace?: Duration;
+}
+
+export type Report = (error: unknown, event?: Delivery) => void;
+
+const FIELDS = ["concurrency", "timeout", "prefetch", "mode", "start", "onError"] as const;
+
+export function checkOptions(name: string, handler: Handler, options: WorkerOptions) {
+  checkFields("the options", options, FIELDS);
+  const { concurrency = 1, timeout = "5m", prefetch = 256, mode, start } = options;
+  const log: Report = (error, event) => {
+    const subject = event ? `, event ${shown(event.id)}, attempt ${event.attempt}` : "";
+    console.error("%s", `chronosdb: ${name}${subject}:`, error);
+  };
+  const onError: NonNullable<WorkerOptions["onError"]> = options.onError ?? log;
+  for (const [what, value] of Object.entries<unknown>({ handler, onError })) {
+    if (typeof value !== "function")
+      throw invalid(`${what} must be a function, not ${shown(value)}`);
+  }
+  const report: Report = (error, event) => {
+    new Promise((resolve) => resolve(onError(error, event))).catch((own: unknown) => {
+      log(new AggregateError([own, error], "onError failed"), event);
+    });
+  };
+  return {
+    concurrency: integer("concurrency", concurrency, 1, 10_000),
+    timeoutMs: timerMs("timeout", timeout),
+    prefetch: integer("prefetch", prefetch, 0, 1000),
+    group: { mode, start: time("start", start) },
+    report,
+  };
+}
+
+export function graceMs(options: CloseOptions): number {
+  checkFields("the options", options, ["grace"]);
+  const { grace = "25s" } = options;
+  return timerMs("grace", grace, { zero: true });
+}

@@ -1,0 +1,66 @@
+// Sends acks, nacks and releases in the background. Equal verdicts share requests.
+import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
+import { ChronosError } from "../errors.js";
+import { lostReceipts, RECEIPTS_MAX, type Group, type Verdict } from "./group.js";
+import type { Lease } from "./leases.js";
+import type { Report } from "./options.js";
+
+/** A request costs a node as much as some hundred acks in it, so acks wait for company. */
+const ACK_DELAY_MS = 20;
+
+export class Settler {
+  /** The leases that wait to be sent, or for the response. */
+  unsettled = 0;
+  readonly #group: Group;
+  readonly #report: Report;
+  readonly #onProgress: () => void;
+  /** Invariant: `#drain` is running for each queue. */
+  readonly #queues = new Map<string, Lease[]>();
+
+  constructor(group: Group, report: Report, onProgress: () => void) {
+    this.#group = group;
+    this.#report = report;
+    this.#onProgress = onProgress;
+  }
+
+  add(lease: Lease, verdict: Verdict): void {
+    const name = JSON.stringify(verdict);
+    const queue = this.#queues.get(name) ?? [];
+    if (!this.#queues.has(name)) {
+      this.#queues.set(name, queue);
+      void this.#drain(name, queue, verdict);
+    }
+    queue.push(lease);
+    this.unsettled += 1;
+  }
+
+  async #drain(name: string, queue: Lease[], verdict: Verdict): Promise<void> {
+    for (;;) {
+      await nextTurn(); // Let the calls that end in this turn join the request.
+      if (queue.length === 0) break;
+      // In a keyed group, the next event of a key waits for the ack.
+      const mayWait = verdict === "ack" && queue.every(({ event }) => event.key === undefined);
+      if (mayWait && queue.length < RECEIPTS_MAX) await sleep(ACK_DELAY_MS);
+      const leases = queue.splice(0, RECEIPTS_MAX);
+      const receipts = leases.map(({ receipt }) => receipt);
+      try {
+        await this.#group.settle(receipts, verdict);
+      } catch (error) {
+        const failed = new Set(lostReceipts(error) ?? receipts);
+        for (const { event, receipt } of leases) {
+          if (failed.has(receipt)) this.#report(explained(error, verdict), event);
+        }
+      }
+      this.unsettled -= leases.length;
+      this.#onProgress();
+    }
+    this.#queues.delete(name);
+  }
+}
+
+function explained(error: unknown, verdict: Verdict): unknown {
+  if (!(error instanceof ChronosError)) return error;
+  const verb = verdict === "ack" ? verdict : Object.keys(verdict).join();
+  const message = `the ${verb} failed, so the event may be delivered again: ${error.message}`;
+  return error.with({ message, details: {} });
+}

@@ -1,0 +1,79 @@
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { describe, it } from "node:test";
+import { connect } from "../src/index.js";
+import { Cable, client, fails, given, outcome } from "./support.js";
+
+const secure = given("SECURE_URL");
+const token = given("TOKEN");
+const pem = (name: string) => readFileSync(`${given("PKI")}/${name}`);
+const tls = { ca: pem("ca.pem") };
+
+describe("connect", { concurrency: true }, () => {
+  it("publishes and works over TLS with a token", async (t) => {
+    const db = await client(t, secure, { tls, token: `${token}\n` });
+    await db.createTopic("secret");
+    await db.publish("secret", { id: "a", json: 1 });
+    db.worker("secret", "g", () => undefined);
+    await outcome(db, "secret", "a", "acked");
+  });
+
+  it("logs in with a certificate, and names a missing grant", async (t) => {
+    const identity = { ...tls, cert: pem("app.pem"), key: pem("app.key") };
+    const db = await client(t, secure, { tls: identity });
+    const error = await fails(db.createTopic("other"), "auth");
+    assert.equal(error.status, 403);
+    assert("needs" in error.details);
+  });
+
+  it("refuses a missing token", async () => {
+    await fails(connect(secure, { tls }), "auth", /give token/);
+  });
+
+  it("refuses a wrong token", async () => {
+    await fails(connect(secure, { tls, token: "a-token-of-nobody-at-all" }), "auth");
+  });
+
+  it("refuses a certificate of an unknown authority", async () => {
+    await fails(connect(secure, { token }), "tls", /check tls.ca/);
+  });
+
+  it("explains a port that requires TLS", async () => {
+    await fails(connect(secure.replace("https", "http")), "protocol", /use https/);
+  });
+
+  it("refuses arguments that cannot work", async () => {
+    await fails(connect("127.0.0.1:9000"), "invalid_argument", /such as http:/);
+    await fails(connect([]), "invalid_argument", /give the URL/);
+    await fails(connect(secure.replace("//", "//ann:pw@")), "invalid_argument", /^((?!pw).)*$/);
+    await fails(connect(secure, { tls: { ca: "ca.pem" } }), "invalid_argument", /contents/);
+    await fails(connect(given("URL"), { tls }), "invalid_argument", /https/);
+    await fails(connect(secure, { tls, token: "" }), "invalid_argument", /token/);
+  });
+
+  it("skips a node that is down", async (t) => {
+    const cable = await Cable.lay();
+    cable.cut();
+    const db = await client(t, `${cable.url}, ${given("URL")}`);
+    assert(Array.isArray(await db.topics()));
+  });
+
+  it("tries each node once if all are down", async () => {
+    const cable = await Cable.lay();
+    cable.cut();
+    await fails(connect([cable.url, cable.url]), "connection_lost", /127\.0\.0\.1/);
+    assert.equal(cable.requests("whoami"), 2);
+  });
+
+  it("gives up on a silent node", async () => {
+    const cable = await Cable.lay();
+    cable.state = "silent";
+    assert((await fails(connect(cable.url, { timeout: "100ms" }), "timeout")).retryable);
+  });
+
+  it("refuses calls after close", async (t) => {
+    const db = await client(t);
+    await db.close();
+    await fails(db.publish("t", { json: 1 }), "closed");
+  });
+});

@@ -1,0 +1,117 @@
+// The nodes that tests/process/typescript/test_package.py starts, and helpers to use them.
+import assert from "node:assert/strict";
+import { randomUUID } from "node:crypto";
+import { once } from "node:events";
+import net from "node:net";
+import type { TestContext } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import { ChronosError, connect } from "../src/index.js";
+import type { Client, ConnectOptions, ErrorCode, TopicOptions } from "../src/index.js";
+
+export function given(name: string): string {
+  const value = process.env[`CHRONOS_TEST_${name}`];
+  assert(value, "these tests need nodes: run `pytest tests/process/typescript`");
+  return value;
+}
+
+/** Connect for the duration of a test. */
+export async function client(t: TestContext, urls = given("URL"), options?: ConnectOptions) {
+  const db = await connect(urls, { timeout: "2m", ...options });
+  t.after(() => db.close({ grace: "0" }));
+  return db;
+}
+
+/** Return a client and a topic of the test's own. */
+export async function setUp(t: TestContext, options?: TopicOptions) {
+  const db = await client(t);
+  const { name: topic } = await db.createTopic(randomUUID(), options);
+  return { db, topic };
+}
+
+/** Return the first truthy result of `check`. */
+export async function until<T>(check: () => T | Promise<T>): Promise<NonNullable<T>> {
+  for (const deadline = Date.now() + 90_000; Date.now() < deadline;) {
+    const result = await check();
+    if (result) return result;
+    await sleep(100);
+  }
+  assert.fail(`this never held: ${check.toString()}`);
+}
+
+/** Wait until an event has a state in the topic's only group, and return its outcome there. */
+export function outcome(db: Client, topic: string, id: string, state: string) {
+  return until(async () => (await db.story(topic, id))?.groups.find((one) => one.state === state));
+}
+
+export async function fails(call: Promise<unknown>, code: ErrorCode, message = /./) {
+  const error = await call.then(
+    () => assert.fail(`there was no error ${code}`),
+    (thrown: unknown) => thrown,
+  );
+  assert(error instanceof ChronosError, String(error));
+  assert.equal(error.code, code, error.message);
+  assert.match(error.message, message);
+  return error;
+}
+
+export async function all<T>(items: AsyncIterable<T>): Promise<T[]> {
+  const found = [];
+  for await (const item of items) found.push(item);
+  return found;
+}
+
+export function numbered(count: number) {
+  return Array.from({ length: count }, (_, n) => ({ id: `e${n}`, json: n }));
+}
+
+/** A promise that the test resolves. */
+export function gate() {
+  let open!: () => void;
+  const opened = new Promise<void>((resolve) => (open = resolve));
+  return { open, opened };
+}
+
+/** A second address of the node, whose network can fail. */
+export class Cable {
+  /** "cut" refuses everything, "silent" swallows it, and "deaf" breaks at a response. */
+  state: "up" | "cut" | "silent" | "deaf" = "up";
+  #sent = "";
+  readonly #sockets = new Set<net.Socket>();
+  readonly #server = net.createServer((near) => {
+    const far = net.connect(Number(new URL(given("URL")).port), "127.0.0.1");
+    for (const socket of [near, far]) {
+      this.#sockets.add(socket.unref());
+      socket.on("error", () => socket.destroy());
+      socket.on("close", () => [near.destroy(), far.destroy()]);
+    }
+    near.on("data", (data) => {
+      this.#sent += data.toString();
+      if (this.state === "cut") near.destroy();
+      else if (this.state !== "silent") far.write(data);
+    });
+    far.on("data", (data) => {
+      if (this.state === "up") near.write(data);
+      else if (this.state !== "silent") near.destroy();
+    });
+  });
+
+  static async lay(): Promise<Cable> {
+    const cable = new Cable();
+    await once(cable.#server.listen(0, "127.0.0.1").unref(), "listening");
+    return cable;
+  }
+
+  get url(): string {
+    return `http://127.0.0.1:${(this.#server.address() as net.AddressInfo).port}`;
+  }
+
+  /** Count the requests whose path ends in this word. */
+  requests(word: string): number {
+    return this.#sent.split(`/${word} HTTP/1.1`).length - 1;
+  }
+
+  cut(): void {
+    this.state = "cut";
+    for (const socket of this.#sockets) socket.destroy();
+  }
+}

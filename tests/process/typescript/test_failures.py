@@ -1,0 +1,134 @@
+"""TypeScript producers and workers on three nodes, while leaders and workers are killed."""
+
+from contextlib import suppress
+from functools import partial
+
+import pytest
+import trio
+
+from chronosdb.client import ChronosError, connect
+from tests.process.cluster_nodes import FOUNDERS, Cluster
+from tests.process.harness import free_port
+from tests.process.typescript.toolchain import build, needs_node, tool
+
+JOBS = 10_000
+LONG_LEASE_MS = 8000
+
+
+class HttpCluster(Cluster):
+    """A cluster whose nodes keep their HTTP ports across restarts."""
+
+    def __init__(self, directory):
+        super().__init__(directory)
+        self._http = {name: f"127.0.0.1:{free_port()}" for name in FOUNDERS}
+
+    def urls(self, first):
+        return ",".join(f"http://{self._http[n]}" for n in sorted(FOUNDERS, key=first.__ne__))
+
+    def _node_options(self, node):
+        return (*super()._node_options(node), "--http", self._http[node.name])
+
+
+class Fleet:
+    """The worker processes of a topic, and the log that they share."""
+
+    def __init__(self, nursery, built, topic):
+        self.processes = []
+        self._nursery, self._topic, self._log = nursery, topic, built / f"{topic}.log"
+        self._program = built / "test/programs/worker.js"
+        self._log.touch()
+
+    async def add(self, urls):
+        command = ["node", self._program, urls, self._topic, self._log]
+        process = await self._nursery.start(partial(trio.run_process, command, check=False))
+        self.processes.append(process)
+        await eventually(lambda: process.pid in self.logged("ready"))
+
+    def lines(self, kind):
+        """Return the job and the lateness in ms of each line of a kind."""
+        rows = (line.split() for line in self._log.read_text().split("\n")[:-1])
+        return [(int(job), int(late_ms)) for name, job, late_ms in rows if name == kind]
+
+    def logged(self, kind):
+        return [job for job, _ in self.lines(kind)]
+
+    async def stop(self):
+        for process in self.processes:
+            process.terminate()
+        assert {await process.wait() for process in self.processes} == {0}
+
+
+async def eventually(condition):
+    while not condition():  # noqa: ASYNC110 - other processes write the logs
+        await trio.sleep(0.1)
+
+
+async def settled(condition):
+    """Wait for an async condition, whose requests may fail during a failover."""
+    while True:
+        with suppress(ChronosError):
+            if await condition():
+                return
+        await trio.sleep(0.2)
+
+
+async def is_drained(db, topic):
+    return not await db.count_pending(topic) and (await db.groups(topic))[0].lag == 0
+
+
+async def kill_during_jobs(cluster, victim, fleet, built, jobs):
+    """Kill the node that a producer and a worker use, and another worker, while jobs flow."""
+    await fleet.add(cluster.urls(victim))
+    producer = built / "test/programs/producer.js"
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(
+            tool, "node", producer, cluster.urls(victim), str(jobs[0]), str(jobs.stop)
+        )
+        await eventually(lambda: sum(job in jobs for job in fleet.logged("end")) >= 100)
+        fleet.processes.pop(0).kill()
+        await cluster.kill(victim)
+
+
+@needs_node
+@pytest.mark.soak
+async def test_all_jobs_finish_and_none_early_while_leaders_and_workers_are_killed(tmp_path):
+    built, cluster = await build(tmp_path / "built"), HttpCluster(tmp_path / "cluster")
+    async with (
+        cluster.running(),
+        connect(cluster.servers, timeout=60) as db,
+        trio.open_nursery() as nursery,
+    ):
+        with trio.fail_after(400):
+            await db.create_topic("jobs", partitions=6, ack_timeout_ms=3000, max_attempts=100)
+            await db.create_topic("long", ack_timeout_ms=LONG_LEASE_MS)
+            await settled(partial(cluster.level, "jobs", lagging=True))
+            await settled(partial(cluster.level, "long", lagging=True))
+            assert len(set(await cluster.leaders("jobs"))) > 1
+            [before] = await db.cluster.topic("long")
+            victims = sorted(FOUNDERS, key=before.leader.__eq__)
+            fleet, patient = Fleet(nursery, built, "jobs"), Fleet(nursery, built, "long")
+            await fleet.add(cluster.urls(victims[-1]))
+            for name in victims[:2]:  # The second would take over the job if its lease ended.
+                await patient.add(cluster.urls(name))
+                await db.publish(
+                    "long", json={"n": 0, "at": 0, "ms": LONG_LEASE_MS + 2000}, message_id="a"
+                )
+                await eventually(lambda: patient.logged("start"))
+
+            for n, victim in enumerate(victims):
+                jobs = range(n * JOBS // 3, (n + 1) * JOBS // 3)
+                await kill_during_jobs(cluster, victim, fleet, built, jobs)
+                await cluster.start(victim)
+                await settled(partial(cluster.level, "jobs", lagging=True))
+                if n == 0:
+                    await settled(partial(is_drained, db, "long"))
+                    # Leases end with their leader, which a busy machine may also replace.
+                    [after] = await db.cluster.topic("long")
+                    assert 1 <= len(patient.logged("start")) <= 1 + after.epoch - before.epoch
+                    await patient.stop()
+
+            await settled(partial(is_drained, db, "jobs"))
+            await fleet.stop()
+            assert set(fleet.logged("end")) == set(range(JOBS))
+            assert min(late_ms for _, late_ms in fleet.lines("start")) >= 0
+            assert sum(one.end for one in (await db.group("jobs", "g")).partitions) == JOBS
