@@ -21,7 +21,7 @@ from chronosdb.node.configuration.setting_sources import PREFIX
 project = "ChronosDB"
 release = metadata.version("chronosdb")
 root_doc = "README"
-include_patterns = ["*.md", "docs/**.md", "*/*.md", "tests/*/README.md"]
+include_patterns = ["*.md", "docs/**.md", "*/*.md", "tests/*/README.md", "client/*/README.md"]
 exclude_patterns = [".*", "build", "site", "**/node_modules"]
 
 extensions = ["myst_parser", "sphinx.ext.autodoc", "sphinx.ext.napoleon", "sphinx_click"]

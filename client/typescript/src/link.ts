@@ -2,6 +2,7 @@
 import http from "node:http";
 import https from "node:https";
 import { createSecureContext, type SecureContextOptions } from "node:tls";
+import { urlToHttpOptions } from "node:url";
 import { ChronosError, invalid, type ErrorCode } from "./errors.js";
 
 /** The authority to trust, and a client certificate. The values are contents, not file names. */
@@ -31,6 +32,7 @@ const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
 
 export class Link {
   readonly #url: URL;
+  readonly #address: http.RequestOptions;
   readonly #prefix: string;
   readonly #headers: http.OutgoingHttpHeaders;
   readonly #protocol: typeof http | typeof https;
@@ -39,6 +41,8 @@ export class Link {
 
   constructor(address: string, token: string | undefined, tls: TlsOptions | undefined) {
     this.#url = parseUrl(address);
+    const { hostname, port } = urlToHttpOptions(this.#url);
+    this.#address = { hostname, port };
     this.#prefix = this.#url.pathname.replace(/(\/api\/v1)?\/?$/, "/api/v1");
     this.#headers = { "content-type": "application/json" };
     if (token !== undefined) this.#headers.authorization = `Bearer ${token}`;
@@ -60,7 +64,7 @@ export class Link {
     return new Promise((resolve, reject) => {
       const agent = dedicated ? this.#dedicated : this.#shared;
       const options = { method, path: this.#prefix + target, headers: this.#headers, agent };
-      const request = this.#protocol.request(this.#url, options);
+      const request = this.#protocol.request({ ...this.#address, ...options });
       const fail = (code: ErrorCode, problem: string, cause?: NodeJS.ErrnoException) => {
         clearTimeout(timer);
         request.destroy();

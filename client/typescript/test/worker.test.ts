@@ -236,10 +236,8 @@ describe("a worker", { concurrency: true }, () => {
     slow.open();
     assert.deepEqual(attempts, [1, 1, 1]);
   });
-});
 
-describe("a closing worker", { concurrency: true }, () => {
-  it("finishes its running call, and hands back the rest unused", async (t) => {
+  it("finishes its running call when it closes, and hands back the rest unused", async (t) => {
     const { db, topic } = await setUp(t, { settings: PATIENT });
     const { worker, open, started } = await fetchAhead(t, topic);
     const closed = worker.close({ grace: "1h" });
@@ -250,7 +248,7 @@ describe("a closing worker", { concurrency: true }, () => {
     assert.equal((await db.story(topic, "e0"))?.groups[0]?.state, "acked");
   });
 
-  it("hands back an event that its last pull brings", async (t) => {
+  it("hands back an event that a pull brings while it closes", async (t) => {
     const { db, topic } = await setUp(t, { settings: PATIENT });
     await db.publish(topic, { id: "a", json: 1 });
     let calls = 0;
