@@ -73,9 +73,11 @@ export class Link {
         reject(new ChronosError(code, `${this.name}: ${problem}`, context));
       };
       const broken = (error: NodeJS.ErrnoException) => {
-        const problem = error.message || String(error.code);
+        const problem = error.message.trim() || String(error.code);
         if (TLS_FAILURE.test(error.code ?? "")) {
           fail("tls", `${problem}; check tls.ca, and that the port uses TLS`, error);
+        } else if (error.code?.startsWith("HPE_")) {
+          fail("protocol", "this is not HTTP; give the node's HTTP port, by default 8080", error);
         } else fail("connection_lost", problem, error);
       };
       const timer = setTimeout(() => fail("timeout", `no response in ${timeoutMs} ms`), timeoutMs);

@@ -42,6 +42,10 @@ describe("connect", { concurrency: true }, () => {
     await fails(connect(secure.replace("https", "http")), "protocol", /use https/);
   });
 
+  it("explains the port of the native protocol", async () => {
+    await fails(connect(`http://${given("NATIVE")}`), "protocol", /HTTP port/);
+  });
+
   it("refuses arguments that cannot work", async () => {
     await fails(connect("127.0.0.1:9000"), "invalid_argument", /such as http:/);
     await fails(connect([]), "invalid_argument", /give the URL/);

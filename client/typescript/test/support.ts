@@ -30,10 +30,11 @@ export async function setUp(t: TestContext, options?: TopicOptions) {
 
 /** Return the first truthy result of `check`. */
 export async function until<T>(check: () => T | Promise<T>): Promise<NonNullable<T>> {
-  for (const deadline = Date.now() + 90_000; Date.now() < deadline;) {
+  const deadline = Date.now() + 90_000;
+  for (let pauseMs = 50; Date.now() < deadline; pauseMs = Math.min(2 * pauseMs, 500)) {
     const result = await check();
     if (result) return result;
-    await sleep(100);
+    await sleep(pauseMs);
   }
   assert.fail(`this never held: ${check.toString()}`);
 }

@@ -98,6 +98,20 @@ describe("a worker", { concurrency: true }, () => {
     assert.deepEqual([failure.worker?.host, failure.worker?.pid], [hostname(), process.pid]);
   });
 
+  it("fails events no faster than it can report them", async (t) => {
+    const { db, topic } = await setUp(t, { settings: { ...PATIENT, max_attempts: 1 } });
+    await db.publishMany(topic, numbered(30));
+    const cable = await Cable.lay();
+    let [calls, unreported] = [0, 0];
+    function handler({ id }: Delivery) {
+      unreported = Math.max(unreported, calls++ - cable.requests("nack"));
+      throw new Error(id);
+    }
+    (await client(t, cable.url)).worker(topic, "g", handler, quiet);
+    await outcome(db, topic, "e29", "dead");
+    assert(unreported <= 16, `${unreported} failures waited`);
+  });
+
   it("records a thrown value that is no Error", async (t) => {
     const { db, topic } = await setUp(t, { settings: { ...PATIENT, max_attempts: 1 } });
     await db.publish(topic, { id: "a", json: 1 });

@@ -54,6 +54,7 @@ async def test_the_packages_tests_pass_on_real_nodes(tmp_path):
             *("node", "--test", "--test-reporter=tap", "--test-concurrency=4", *tests),
             CHRONOS_TEST_URL=f"http://{plain.http}",
             CHRONOS_TEST_SECURE_URL=f"https://{secure.http}",
+            CHRONOS_TEST_NATIVE=plain.address,
             CHRONOS_TEST_TOKEN=pki.token,
             CHRONOS_TEST_PKI=str(pki.directory),
         )

@@ -81,7 +81,7 @@ function frames(error: unknown): string[] {
 function place(error: Error): string {
   const all = frames(error);
   const own = all.find((frame) => /:\d+/.test(frame) && !/node_modules|[ (]node:/.test(frame));
-  return (own ?? all[0] ?? "").replace("    at ", "");
+  return (own ?? all[0] ?? "").replace(/^ +at (async )?/, "");
 }
 
 /** Shorten a text, and replace the halves of surrogate pairs, which a node would refuse. */

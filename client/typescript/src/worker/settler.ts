@@ -7,6 +7,9 @@ import type { Report } from "./options.js";
 
 /** A request costs a node as much as some hundred acks in it, so acks wait for company. */
 const ACK_DELAY_MS = 20;
+const UNSETTLED_MAX = 2 * RECEIPTS_MAX;
+/** Each different failure needs a request. They must leave connections for acks and publishes. */
+const REQUESTS_MAX = 16;
 
 export class Settler {
   /** The leases that wait to be sent, or for the response. */
@@ -21,6 +24,11 @@ export class Settler {
     this.#group = group;
     this.#report = report;
     this.#onProgress = onProgress;
+  }
+
+  /** Whether the worker should take on no more events until some verdicts are sent. */
+  get isBehind(): boolean {
+    return this.unsettled >= UNSETTLED_MAX || this.#queues.size >= REQUESTS_MAX;
   }
 
   add(lease: Lease, verdict: Verdict): void {
@@ -55,6 +63,7 @@ export class Settler {
       this.#onProgress();
     }
     this.#queues.delete(name);
+    this.#onProgress();
   }
 }
 

@@ -14,8 +14,6 @@ const AHEAD_MS = 50;
 /** If that proves wrong, they are handed back after this time, for other workers. */
 const BUFFERED_MS_MAX = 1000;
 const BUFFERED_BYTES_MAX = 16 * 1024 * 1024;
-/** Pulls pause while this many verdicts wait for a node. */
-const UNSETTLED_MAX = 2 * RECEIPTS_MAX;
 const WAIT_MS_MAX = 60_000;
 
 /** A running worker, which `Client.worker` returns. */
@@ -120,7 +118,7 @@ export class Worker {
   #startCalls(): void {
     // A handler may close the worker before it returns.
     while (this.#calls.running < this.#options.concurrency && this.#interruptAt === undefined) {
-      const lease = this.#unbuffer();
+      const lease = this.#settler.isBehind ? undefined : this.#unbuffer();
       if (!lease) return;
       if (this.#leases.check(lease)) this.#calls.start(lease);
     }
@@ -149,8 +147,7 @@ export class Worker {
     if (this.#isPulling || this.#interruptAt !== undefined) return;
     if (performance.now() < this.#pullAt) return;
     this.#pullAt = 0;
-    if (this.#settler.unsettled >= UNSETTLED_MAX || this.#bufferedBytes >= BUFFERED_BYTES_MAX)
-      return;
+    if (this.#settler.isBehind || this.#bufferedBytes >= BUFFERED_BYTES_MAX) return;
     const { concurrency, prefetch } = this.#options;
     const likely = (concurrency * AHEAD_MS) / (this.#calls.meanMs ?? Infinity);
     const ahead = Math.min(prefetch, Math.floor(likely));
