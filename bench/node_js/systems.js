@@ -16,6 +16,10 @@ async function chronosdb(port) {
     addAt: (json, at) => db.publish(NAME, { json, at }),
     work: (handle, concurrency) =>
       db.worker(NAME, NAME, (event) => handle(event.json), { concurrency }),
+    async unfinished() {
+      const response = await fetch(`http://127.0.0.1:${port}/api/v1/topics/${NAME}/groups`);
+      return (await response.json()).groups[0]?.lag;
+    },
     close: () => db.close(),
   };
 }
@@ -32,6 +36,7 @@ async function bullmq(port) {
     },
     work: (handle, concurrency) =>
       new Worker(NAME, async (job) => handle(job.data), { connection, concurrency }),
+    unfinished: () => queue.getJobCountByTypes("active", "waiting"),
     close: () => queue.close(),
   };
 }

@@ -41,7 +41,7 @@ class _PlainRedis(Redis):
                 raise BenchError("Redis is still loading")
 
 
-def piece(events: int = 50_000, rate: int = 200, seconds: int = 15) -> Piece:
+def piece(events: int = 30_000, rate: int = 200, seconds: int = 12) -> Piece:
     """Build a case for each system and workload."""
     works = {
         f"backlog, concurrency {_CONCURRENCY}": {"events": events},
