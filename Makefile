@@ -62,7 +62,7 @@ bench-peers: $(READY) ## compare with Redis, PostgreSQL, NATS and beanstalkd, in
 	test -z "$$missing" || { $(SUDO) apt-get update -q && $(SUDO) apt-get install -q --yes --no-install-recommends $(PEER_SERVERS); }
 	$(BIN)/python -m bench peers --record
 
-bench-bullmq: $(READY) ## compare the TypeScript worker with BullMQ; needs Node and redis-server (about 6 minutes)
+bench-bullmq: $(READY) ## compare the TypeScript worker with BullMQ; needs Node and redis-server (about 7 minutes)
 	npm ci --ignore-scripts --prefix client/typescript
 	npm run build --prefix client/typescript
 	npm install --no-package-lock --ignore-scripts --prefix bench/node_js

@@ -137,7 +137,8 @@ def _piece_command(name: str, build: Callable[..., Piece]) -> click.Command:
     """Make the command for one piece, with an option for each parameter of `build`."""
     options = [_option(size) for size in inspect.signature(build).parameters.values()]
     about = inspect.getdoc(sys.modules[build.__module__])
-    return _measuring_command(name, about, lambda **sizes: [build(**sizes)], options)
+    section = "peers" if name == "bullmq" else "bench"
+    return _measuring_command(name, about, lambda **sizes: [build(**sizes)], options, section)
 
 
 def _all_command() -> click.Command:
