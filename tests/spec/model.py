@@ -420,11 +420,11 @@ class Model:
         return answers | {"already_fired"} if event.withdrawn_late else answers
 
     def may_seem_unstarted(self, event):
-        """Tell whether an event has expired after attempts that left nothing in the log."""
+        """Tell whether an event has expired after attempts that left no failure in the log."""
         outcomes = [
             group.outcomes[event] for group in self.groups.values() if event.state == "fired"
         ]
-        released = (one.state == "retrying" and one.logged_attempt == 1 for one in outcomes)
+        released = (one.state == "retrying" and not one.failures for one in outcomes)
         return self.is_expired(event) and any(released)
 
     def _takers(self, event, reach):
