@@ -23,7 +23,7 @@ export interface NewEvent extends NewContent, Due {
   id?: string;
   /** When the event expires, and is no longer delivered. */
   expires_at?: Time;
-  /** How long after its due time the event expires. */
+  /** How long after this due time the event expires. A reschedule does not move the expiry. */
   expires_after?: Duration;
 }
 

@@ -120,6 +120,55 @@ describe("a worker", { concurrency: true }, () => {
     assert.equal((await outcome(db, topic, "a", "dead")).failures[0]?.reason, "{ status: 502 }");
   });
 
+  it("holds nothing else while it runs an event that may have killed workers", async (t) => {
+    const { db, topic } = await setUp(t, { settings: PATIENT });
+    await db.publishMany(topic, numbered(6));
+    const stuck = gate();
+    const { open, opened } = gate();
+    async function handler({ id, attempt }: Delivery) {
+      if (attempt < 3) throw new RetryLater("0", "again");
+      if (id !== "e2") return;
+      stuck.open();
+      await opened;
+    }
+    db.worker(topic, "g", handler);
+    await stuck.opened;
+    const stories = await Promise.all(numbered(6).map(({ id }) => db.story(topic, id)));
+    open();
+    const running = stories.filter((story) => story?.groups[0]?.state === "running");
+    assert.equal(running.length, 1);
+  });
+
+  it("does not start an event that has expired in its buffer", async (t) => {
+    const { db, topic } = await setUp(t, { settings: PATIENT });
+    const seen: string[] = [];
+    async function handler({ id }: Delivery) {
+      seen.push(id);
+      if (id === "slow") await sleep(600);
+    }
+    await db.publishMany(topic, numbered(5));
+    db.worker(topic, "g", handler);
+    await outcome(db, topic, "e4", "acked");
+    await db.publishMany(topic, [
+      { id: "slow", json: 1 },
+      { id: "brief", json: 1, expires_after: "300ms" },
+      { id: "last", json: 1 },
+    ]);
+    await until(() => seen.includes("last"));
+    assert(!seen.includes("brief"));
+  });
+
+  it("takes a returned Reject as a thrown one", async (t) => {
+    const { db, topic } = await setUp(t, { settings: PATIENT });
+    await db.publish(topic, { id: "a", json: 1 });
+    db.worker(topic, "g", () => new Reject("no"));
+    await outcome(db, topic, "a", "dead");
+  });
+
+  it("refuses options in the place of a retry's reason", () => {
+    assert.throws(() => new RetryLater("1s", { counts: false } as never), /must be a string/);
+  });
+
   it("retries later on request", async (t) => {
     const { db, topic } = await setUp(t, { settings: { ...PATIENT, max_attempts: 1 } });
     await db.publish(topic, { id: "a", json: 1 });

@@ -69,11 +69,12 @@ export class Calls {
     const { handler, report } = this.#host;
     const startedAt = performance.now();
     try {
-      await handler(lease.event, {
+      const result: unknown = await handler(lease.event, {
         get signal() {
           return controller.signal; // Node creates it on first use, which is slow.
         },
       });
+      if (result instanceof RetryLater || result instanceof Reject) throw result;
       if (!call.isSettled) this.#host.settle(lease, "ack");
     } catch (error) {
       const isIntended = error instanceof RetryLater || error instanceof Reject;

@@ -1,6 +1,7 @@
 // What a handler throws, and the nack that tells the node about it.
 import { inspect, types } from "node:util";
 import type { Body } from "../api.js";
+import { invalid } from "../errors.js";
 import { checkFields, durationMs, type Duration } from "../values.js";
 
 export type Nack = Omit<Body<"POST /topics/{topic}/groups/{group}/nack">, "receipts" | "worker">;
@@ -20,6 +21,9 @@ export class RetryLater extends Error {
 
   constructor(delay: Duration, reason = "retry later", options: { counts?: boolean } = {}) {
     super(reason);
+    if (typeof reason !== "string") {
+      throw invalid('the reason must be a string: new RetryLater("1m", "busy", { counts: false })');
+    }
     checkFields("the options", options, ["counts"]);
     this.delayMs = durationMs("delay", delay, DELAY_MS_MAX);
     this.counts = options.counts !== false;

@@ -14,6 +14,9 @@ const AHEAD_MS = 50;
 /** If that proves wrong, they are handed back after this time, for other workers. */
 const BUFFERED_MS_MAX = 1000;
 const BUFFERED_BYTES_MAX = 16 * 1024 * 1024;
+/** From this attempt on, an event may be one that kills its worker. */
+const SUSPECT_ATTEMPT = 3;
+const UNSTARTED: Verdict = { release: { started: false } };
 const WAIT_MS_MAX = 60_000;
 
 /** A running worker, which `Client.worker` returns. */
@@ -32,6 +35,10 @@ export class Worker {
   readonly #buffer: Lease[] = [];
   #bufferedBytes = 0;
   #isPulling = false;
+  /** Whether the latest pull asked for more than could start. */
+  #hasPulledAhead = false;
+  /** Whether the latest event was a suspect. Nothing is fetched ahead then. */
+  #isWary = false;
   /** The consecutive failed pulls, and the time at which to try again. */
   #failures = 0;
   #pullAt = 0;
@@ -118,22 +125,36 @@ export class Worker {
   #startCalls(): void {
     // A handler may close the worker before it returns.
     while (this.#calls.running < this.#options.concurrency && this.#interruptAt === undefined) {
-      const lease = this.#settler.isBehind ? undefined : this.#unbuffer();
-      if (!lease) return;
-      if (this.#leases.check(lease)) this.#calls.start(lease);
+      const [lease] = this.#buffer;
+      if (!lease || this.#settler.isBehind) return;
+      this.#isWary = lease.event.attempt >= SUSPECT_ATTEMPT;
+      if (this.#isWary && !this.#holdOnlyCalls()) return;
+      this.#unbuffer();
+      if (hasExpiredHere(lease)) this.#settle(lease, UNSTARTED);
+      else if (this.#leases.check(lease)) this.#calls.start(lease);
     }
+  }
+
+  /**
+   * Release the events that cannot start now, and return whether no others are held or coming.
+   * A crash uses up an attempt of each event that the worker still holds.
+   */
+  #holdOnlyCalls(): boolean {
+    const free = this.#options.concurrency - this.#calls.running;
+    while (this.#buffer.length > free) this.#settle(this.#unbuffer(-1) as Lease, UNSTARTED);
+    return this.#settler.unsettled === 0 && !(this.#isPulling && this.#hasPulledAhead);
   }
 
   /** Release the buffered events that were received before a time. */
   #handBack(before: number): void {
     while ((this.#buffer[0]?.receivedAt ?? Infinity) < before) {
-      this.#settle(this.#unbuffer() as Lease, { release: { started: false } });
+      this.#settle(this.#unbuffer() as Lease, UNSTARTED);
       this.#calls.meanMs = undefined; // The handler has become slower than its record.
     }
   }
 
-  #unbuffer(): Lease | undefined {
-    const lease = this.#buffer.shift();
+  #unbuffer(index = 0): Lease | undefined {
+    const [lease] = this.#buffer.splice(index, 1);
     this.#bufferedBytes -= lease?.event.payload_bytes ?? 0;
     return lease;
   }
@@ -150,9 +171,11 @@ export class Worker {
     if (this.#settler.isBehind || this.#bufferedBytes >= BUFFERED_BYTES_MAX) return;
     const { concurrency, prefetch } = this.#options;
     const likely = (concurrency * AHEAD_MS) / (this.#calls.meanMs ?? Infinity);
-    const ahead = Math.min(prefetch, Math.floor(likely));
+    const ahead = this.#isWary ? 0 : Math.min(prefetch, Math.floor(likely));
     const room = concurrency + ahead - this.#calls.running - this.#buffer.length;
-    if (room > ahead / 2) void this.#pull(Math.min(room, RECEIPTS_MAX));
+    if (room <= ahead / 2) return;
+    this.#hasPulledAhead = ahead > 0;
+    void this.#pull(Math.min(room, RECEIPTS_MAX));
   }
 
   async #pull(limit: number): Promise<void> {
@@ -180,4 +203,10 @@ export class Worker {
     this.#isPulling = false;
     this.#changed();
   }
+}
+
+/** The node has judged a fresh delivery by its own clock, which this one may be ahead of. */
+function hasExpiredHere({ event, receivedAt }: Lease): boolean {
+  const hasExpired = (event.expires_ts ?? Infinity) <= Date.now();
+  return hasExpired && performance.now() - receivedAt > AHEAD_MS;
 }
