@@ -23,6 +23,7 @@ VOLATILE: Final = re.compile(
     r"""\d{4}-\d\d-\d\dT[\d:.]+Z     # times
     | \+?\b(?:\d+m\ )?[\d.]+m?s\b  # lateness, uptime
     | \b[\d.]+\ [KMGT]?i?B\b        # sizes
+    | \d+%                          # how busy a node is
     | \b[0-9a-f]{8,}\b | \d{3,}     # random names, log positions
     | \d+(?=\ valid\ records)       # how records were grouped
     | (?<=already\ stored,\ )\w+    # a duplicate's state: a slow machine finds it fired

@@ -84,8 +84,10 @@ async def test_a_ten_minute_outage_is_probed_and_makes_no_dead_letter(clock, out
         assert (await db.webhooks.get("t", "g")).status.state == "active"
 
 
-@pytest.mark.parametrize("status", [429, soak(503)])
-async def test_a_busy_endpoint_gets_fewer_calls_until_it_recovers(clock, status):
+@pytest.mark.parametrize(("status", "most"), [(429, 8), soak(503, 12)])
+async def test_a_busy_endpoint_gets_fewer_calls_until_it_recovers(clock, status, most):
+    """A 503 slows the webhook only if the next response fails too, so it overshoots further."""
+
     async def respond(call):
         await trio.sleep(0.1)
         return status if call.concurrent > capacity else 200
@@ -96,7 +98,7 @@ async def test_a_busy_endpoint_gets_fewer_calls_until_it_recovers(clock, status)
         await db.webhooks.create("t", "g", URL)
         await net.receiver.until(100)
         assert (await db.webhooks.get("t", "g")).status.state == "slowed"
-        assert max(call.concurrent for call in net.receiver.calls[40:]) <= 8
+        assert max(call.concurrent for call in net.receiver.calls[40:]) <= most
         capacity = 99
         await net.receiver.until(300)
         assert max(call.concurrent for call in net.receiver.calls[200:]) == 16
