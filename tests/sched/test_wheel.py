@@ -92,7 +92,7 @@ class WheelAgainstSortedList(RuleBasedStateMachine):
 
     @rule(distances=st.lists(distances, min_size=1, max_size=6))
     def count_future_timers(self, distances: list[int]) -> None:
-        begin_ms = self.wheel._time_ms + 1
+        begin_ms = self.wheel.time_ms + 1
         edges = sorted(min(begin_ms + distance, LAST_MS) for distance in distances)
         spans = pairwise(edges)
         expected = [sum(low <= due < high for due, _ in self.model) for low, high in spans]
@@ -259,7 +259,7 @@ def test_no_step_moves_more_than_a_tail_and_a_buffer_of_timers(monkeypatch, batc
 def test_a_cut_keeps_about_the_requested_number_of_earliest_timers():
     wheel = Wheel(1_700_000_000_000)
     keys = np.arange(1_000_000, dtype=np.int64)
-    wheel.insert(wheel._time_ms + 1 + keys * 7, keys)
+    wheel.insert(wheel.time_ms + 1 + keys * 7, keys)
     wheel.cut(500_000)
     assert abs(len(wheel) - 500_000) < 20_000
     kept = len(wheel)

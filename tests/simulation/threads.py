@@ -10,6 +10,7 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Callable
+from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar, TypeVarTuple, final
@@ -43,6 +44,7 @@ class SteppedThreads:
         self._is_instant = is_instant if delay_s else lambda: True
         #: Returns how long the event loop's next read stalls.
         self.stall_s: Callable[[], float] = float
+        self.has_async_fsync = True
         self._killed = False
         #: The running worker, or None while the event loop runs.
         self._current: _Worker | None = None
@@ -69,14 +71,29 @@ class SteppedThreads:
         result: T = worker.result()
         return result
 
-    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+    async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function` at once, or in a worker if disk calls take time and can be interrupted."""
         if not self._is_instant():
             return await self.run(function, *args)
         self._need_process()
         return function(*args)
 
-    run_urgent = run_inline
+    def can_start_sync(self) -> bool:
+        return self.has_async_fsync
+
+    def start_sync(self, file, done) -> bool:
+        """Sync a file in a task that, like the kernel's worker, the node cannot cancel."""
+
+        async def sync() -> None:
+            try:
+                await self.run_urgent(file.fdatasync)
+            except OSError as error:
+                done(error)
+            else:
+                done(None)
+
+        trio.lowlevel.spawn_system_task(sync, context=copy_context())
+        return True
 
     def read_briefly(self, read: Callable[[], None]) -> None:
         """Make a read at once, unless `stall_s` says that it has to wait."""

@@ -20,6 +20,7 @@ SEAMS = {
     "client/chronosdb/client/runtime/threads.py": "the client's threads",
     "client/chronosdb/contrib/celery/runtime.py": "the Celery transport's waits and threads",
     "node/chronosdb/node/runtime/clock.py": "the node's clock",
+    "node/chronosdb/node/runtime/driver.py": "the monotonic clock of a real node's event loop",
     "node/chronosdb/node/runtime/environment.py": "the node's network and randomness",
     "node/chronosdb/node/runtime/streams.py": "the node's sockets",
     "node/chronosdb/node/runtime/threads.py": "the node's threads",

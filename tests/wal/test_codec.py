@@ -127,7 +127,7 @@ def test_synced_lsn_above_the_record_lsn_is_rejected():
 def test_a_number_that_does_not_fit_its_field_is_refused(change):
     fields: dict[str, int] = {"kind": 1, "ts_ms": 0, **change}
     with pytest.raises(ValueError, match="must"):
-        Draft(body=[b""], **fields)
+        encode_group([Draft(body=[b""], **fields)], Point(0, 0, 0, -(1 << 64)), 0)
 
 
 @pytest.mark.parametrize(

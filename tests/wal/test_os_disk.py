@@ -201,7 +201,7 @@ def test_a_second_lock_in_the_same_process_is_refused_too(disk, tmp_path):
 
 def test_an_unreferenced_file_is_closed(disk, tmp_path):
     file = disk.open(str(tmp_path / "f"), create=True)
-    fd = file._fd
+    fd = file.fd
     del file
     with pytest.raises(OSError, match="Bad file descriptor"):
         fcntl.fcntl(fd, fcntl.F_GETFD)

@@ -26,7 +26,7 @@ from chronosdb.node.configuration.config import Config, ConfigError, node_comman
 from chronosdb.node.datadir.worker_identity import has_workers_identity
 from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import RemovedFromCluster
-from chronosdb.node.runtime import gc_tuning, open_files
+from chronosdb.node.runtime import driver, gc_tuning, open_files
 from chronosdb.node.runtime.log_format import JsonLines, TextLines
 from chronosdb.node.runtime.systemd import Notifier
 from chronosdb.node.runtime.threads import shorten_switch_interval
@@ -101,7 +101,7 @@ def run_service(
     shorten_switch_interval()
     try:
         with _record_signals() as early:
-            trio.run(_run, make, announcement, early)
+            driver.run(lambda: _run(make, announcement, early))
     except BaseException as error:  # Unexpected errors are re-raised.
         leaves = list(leaf_exceptions(error))
         if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in leaves):

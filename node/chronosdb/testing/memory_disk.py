@@ -137,6 +137,7 @@ class MemoryFile:
     """An open file handle, which a crash invalidates."""
 
     is_scarce = False
+    fd = -1
 
     def __init__(self, disk: MemoryDisk, inode: Inode, *, writable: bool) -> None:
         self._disk = disk

@@ -10,8 +10,10 @@ from typing import TypeVar, TypeVarTuple, final
 import trio
 from typing_extensions import override
 
+from chronosdb.node.runtime.async_fsync import OnSynced
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.wal.disk import File
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -47,8 +49,18 @@ class InlineThreads(Threads):
         return result
 
     @override
-    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        return await self.run_urgent(function, *args)
+    def can_start_sync(self) -> bool:
+        return not self._held and self.delay_s is float
+
+    @override
+    def start_sync(self, file: File, done: OnSynced) -> bool:
+        try:
+            file.fdatasync()
+        except OSError as error:
+            done(error)
+        else:
+            done(None)
+        return True
 
     @override
     async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:

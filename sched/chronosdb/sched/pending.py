@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 VERSION: Final = 1
 OFFSET_MAX: Final = (1 << 63) - 1
 
+_INT64: Final = np.dtype(np.int64)
 _HEADER: Final = struct.Struct("<BI")
 # Overhead per bitmap container: its header and tree node.
 _CONTAINER_BYTES: Final = 64
@@ -81,19 +82,25 @@ class PendingSet:
 
     def add_many(self, offsets: NDArray[np.int64]) -> None:
         """Add offsets, ignoring those already present."""
+        assert offsets.dtype == _INT64
         if len(offsets) <= _FEW:
-            for offset in _unsigned(offsets):
+            for offset in array("Q", offsets.tobytes()):
                 self._bitmap.add(offset)
         else:
             self._bitmap |= _bitmap_of(offsets)
 
-    def discard_many(self, offsets: NDArray[np.int64]) -> None:
-        """Remove offsets, ignoring those not present."""
-        if len(offsets) <= _FEW:
-            for offset in _unsigned(offsets):
-                self._bitmap.discard(offset)
-        else:
-            self._bitmap -= _bitmap_of(offsets)
+    def discard_many(self, offsets: NDArray[np.int64]) -> int:
+        """Remove offsets, and return how many of them were present."""
+        bitmap, count = self._bitmap, 0
+        assert offsets.dtype == _INT64
+        if len(offsets) > _FEW:
+            count = len(bitmap)
+            bitmap -= _bitmap_of(offsets)
+            return count - len(bitmap)
+        for offset in array("Q", offsets.tobytes()):
+            count += offset in bitmap
+            bitmap.discard(offset)
+        return count
 
     def add_all(self, others: PendingSet) -> None:
         """Add all offsets that are in `others`."""
@@ -109,8 +116,9 @@ class PendingSet:
 
     def filter(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_] | None:
         """Return a mask of the `offsets` that are in the set, or None if all of them are."""
+        assert offsets.dtype == _INT64
         if len(offsets) <= _FEW:
-            present = list(map(self._bitmap.__contains__, _unsigned(offsets)))
+            present = list(map(self._bitmap.__contains__, array("Q", offsets.tobytes())))
             return None if all(present) else np.array(present)
         requested = _bitmap_of(offsets)
         found = self._bitmap & requested
@@ -163,13 +171,6 @@ def _bitmap_of(offsets: NDArray[np.int64]) -> BitMap64:
     # An array.array of this type is the one input that pyroaring reads without a loop in Python;
     # a negative offset turns into one above OFFSET_MAX, which no set ever holds.
     return BitMap64(array("Q", offsets.tobytes()))
-
-
-def _unsigned(offsets: NDArray[np.int64]) -> list[int]:
-    """Reinterpret offsets as the unsigned integers that pyroaring expects."""
-    assert offsets.dtype == np.int64
-    unsigned: list[int] = offsets.view(np.uint64).tolist()
-    return unsigned
 
 
 def _offsets_of(bitmap: BitMap64) -> NDArray[np.int64]:

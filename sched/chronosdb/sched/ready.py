@@ -30,7 +30,7 @@ def in_order(due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> Timers:
 
 
 def _columns(timers: list[tuple[int, int]]) -> Timers:
-    due_ms, keys = zip(*timers, strict=True)
+    due_ms, keys = zip(*timers)  # noqa: B905 - all are pairs
     return np.array(due_ms, np.int64), np.array(keys, np.int64)
 
 
@@ -66,7 +66,7 @@ class _SortedRun:
 class ReadyQueue:
     """A priority queue of packed timers that is filled and emptied in batches."""
 
-    __slots__ = ("_few", "_runs")
+    __slots__ = ("_few", "_runs", "count")
 
     def __init__(self) -> None:
         # Invariant: none is empty, and each was more than twice as long as the next when that
@@ -74,9 +74,11 @@ class ReadyQueue:
         self._runs: list[_SortedRun] = []
         # Invariant: sorted, and empty while there are runs.
         self._few: list[tuple[int, int]] = []
+        #: The number of timers.
+        self.count = 0
 
     def __len__(self) -> int:
-        return sum(map(len, self._runs)) if self._runs else len(self._few)
+        return self.count
 
     @property
     def is_small(self) -> bool:
@@ -91,6 +93,7 @@ class ReadyQueue:
     def push_few(self, timers: list[tuple[int, int]]) -> None:
         """Add `(due_ms, key)` pairs in any order."""
         self._few += timers
+        self.count += len(timers)
         if self._runs or len(self._few) > _FEW:
             self._spill()
         else:
@@ -106,6 +109,7 @@ class ReadyQueue:
         while self._runs and len(run) * 2 >= len(self._runs[-1]):
             run = self._runs.pop().merged(run)
         self._runs.append(run)
+        self.count = sum(map(len, self._runs))
 
     def next_due_ms(self) -> int | None:
         """Return the earliest due time, if any."""
@@ -121,6 +125,7 @@ class ReadyQueue:
                 return EMPTY, EMPTY
             taken = _columns(self._few[:count])
             del self._few[:count]
+            self.count -= count
             return taken
         counts = [min(run.count_due(now_ms), limit) for run in self._runs]
         if not any(counts):
@@ -156,3 +161,4 @@ class ReadyQueue:
         for run, count in zip(self._runs, counts, strict=True):
             run.taken += count
         self._runs = [run for run in self._runs if len(run)]
+        self.count -= sum(counts)

@@ -77,8 +77,8 @@ class Wheel:
         "_levels",
         "_ready",
         "_slots",
-        "_time_ms",
         "_wakeup_ms",
+        "time_ms",
     )
 
     def __init__(self, now_ms: int, *, slots: int = SLOTS, tail_max: int = TAIL_MAX) -> None:
@@ -88,7 +88,7 @@ class Wheel:
         """
         assert 0 <= now_ms <= TIME_MAX_MS
         # Invariant: never decreases. Timers at the levels are due after it, ready ones are not.
-        self._time_ms = now_ms
+        self.time_ms = now_ms
         self._slots, self._bits = slots, slot_bits(slots)
         shifts = range(0, TIME_MAX_MS.bit_length(), self._bits)
         self._levels = [Level(shift, tail_max, slots) for shift in shifts]
@@ -100,16 +100,11 @@ class Wheel:
         self._ready = ReadyQueue()
         # The due times and keys of timers that are not placed yet.
         self._buffer = array("q"), array("q")
-        # Their earliest due time. Invariant: after `_time_ms`.
+        # Their earliest due time. Invariant: after `time_ms`.
         self._buffer_ms: int | None = None
 
     def __len__(self) -> int:
-        return self._held + len(self._ready) + len(self._buffer[0])
-
-    @property
-    def time_ms(self) -> int:
-        """The time that the wheel has advanced to. Timers due by then are kept until taken."""
-        return self._time_ms
+        return self._held + self._ready.count + len(self._buffer[0])
 
     @property
     def nbytes(self) -> int:
@@ -122,7 +117,7 @@ class Wheel:
         assert due_ms.dtype == keys.dtype == np.int64
         assert due_ms.shape == keys.shape == (len(due_ms),)
         first_ms = int(due_ms.min()) if _BUFFER_MIN <= len(due_ms) < _BUFFER_MAX else 0
-        if first_ms >= self._time_ms + _DISTANT_MS:
+        if first_ms >= self.time_ms + _DISTANT_MS:
             self._buffer[0].frombytes(due_ms.tobytes())
             self._buffer[1].frombytes(keys.tobytes())
             self._buffer_ms = min(first_ms, self._buffer_ms or first_ms)
@@ -144,7 +139,7 @@ class Wheel:
         assert limit > 0
         self._flush(now_ms)
         # Ready timers precede all others: if they are not due at `now_ms`, no timer is.
-        self._turn(now_ms, limit - len(self._ready))
+        self._turn(now_ms, limit - self._ready.count)
         return self._ready.pop(now_ms, limit)
 
     def next_wakeup_ms(self) -> int | None:
@@ -153,9 +148,7 @@ class Wheel:
         The result is the next due time. It is earlier only if that timer shares its slot with over
         a thousand others, which then cascade to a finer level before they are due.
         """
-        ready_ms = self._ready.next_due_ms()
-        if ready_ms is None:
-            ready_ms = self._buffer_ms
+        ready_ms = self._ready.next_due_ms() if self._ready.count else self._buffer_ms
         if not self._held:
             return ready_ms
         if not self._wakeup_ms:
@@ -173,10 +166,10 @@ class Wheel:
             The cutoff time: exactly the timers due before it remain.
         """
         self._flush()
-        rank = max(0, keep - len(self._ready))
+        rank = max(0, keep - self._ready.count)
         first_ms = self._due_at(0)
         if first_ms is None:
-            return self._time_ms + 1
+            return self.time_ms + 1
         later_ms = self._due_at(rank)
         edge_ms = first_ms + 1 if later_ms is None else max(first_ms + 1, later_ms)
         for level in self._levels:
@@ -203,7 +196,7 @@ class Wheel:
         found: list[bytes] = []
         span_ms = range(start_ms, stop_ms)
         for level in self._levels:
-            if level:
+            if level.occupied:
                 limit -= level.peek_into(found, span_ms, self._ring_start_ms(level), limit)
         return unpacked(b"".join(found))
 
@@ -217,10 +210,10 @@ class Wheel:
     def _insert_few(self, timers: Iterable[tuple[int, int]]) -> None:
         late = []
         for due, key in timers:
-            if due <= self._time_ms:
+            if due <= self.time_ms:
                 late.append((due, key))
                 continue
-            level = self._levels[((due ^ self._time_ms).bit_length() - 1) // self._bits]
+            level = self._levels[((due ^ self.time_ms).bit_length() - 1) // self._bits]
             level.append((due >> level.shift) % self._slots, _TIMER.pack(due, key))
             self._held += 1
             self._wakeup_ms = min(self._wakeup_ms, due)
@@ -228,7 +221,7 @@ class Wheel:
             self._ready.push_few(late)
 
     def _insert_many(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
-        late = due_ms <= self._time_ms
+        late = due_ms <= self.time_ms
         if late.any():
             self._ready.push(due_ms[late], keys[late])
             due_ms, keys = due_ms[~late], keys[~late]
@@ -239,7 +232,7 @@ class Wheel:
         """Put each timer that is not due yet into the wheel level that covers its due time."""
         self._held += len(due_ms)
         self._wakeup_ms = 0
-        number = np.searchsorted(self._floors, due_ms ^ self._time_ms, side="right")
+        number = np.searchsorted(self._floors, due_ms ^ self.time_ms, side="right")
         for level, count in zip(self._levels, np.bincount(number).tolist(), strict=False):
             if count == len(due_ms):
                 level.place(due_ms, keys)
@@ -253,25 +246,25 @@ class Wheel:
         Stop on reaching `now_ms`. Stop sooner once at least `wanted` timers have been moved.
         """
         taken: list[bytearray] = []
-        while wanted > 0:
+        while wanted > 0 and self.time_ms < now_ms:
             first = self._first_slot() if self._held else None
             if first is None or first[2] > now_ms:
-                self._time_ms = max(self._time_ms, now_ms)
+                self.time_ms = now_ms
                 break
             level, slot, start_ms = first
-            assert start_ms > self._time_ms
+            assert start_ms > self.time_ms
             end_ms = start_ms + (1 << level.shift) - 1
             tail, ring = level.pop(slot)
             self._held -= len(tail) // TIMER_BYTES
             self._wakeup_ms = 0
             if ring is None and len(tail) <= _FEW * TIMER_BYTES and self._ready.is_small:
                 # The finer levels are empty, so the time can move to any point in the slot.
-                self._time_ms = min(end_ms, now_ms)
+                self.time_ms = min(end_ms, now_ms)
                 before = self._held
                 self._insert_few(_TIMER.iter_unpack(tail))
                 wanted -= len(tail) // TIMER_BYTES - (self._held - before)
             elif end_ms <= now_ms and ring is None:
-                self._time_ms = end_ms
+                self.time_ms = end_ms
                 taken.append(tail)
                 wanted -= len(tail) // TIMER_BYTES
             else:
@@ -284,7 +277,7 @@ class Wheel:
 
         The wheel's time advances to the start of that slot.
         """
-        self._time_ms = start_ms
+        self.time_ms = start_ms
         tails = [tail]
         while ring is not None:
             number = ring.shift // self._bits
@@ -313,10 +306,11 @@ class Wheel:
         for level in self._levels:
             if occupied := level.occupied:
                 slot = (occupied & -occupied).bit_length() - 1
-                return level, slot, self._ring_start_ms(level) + (slot << level.shift)
+                number = self.time_ms >> level.shift & -self._slots | slot
+                return level, slot, number << level.shift
         raise AssertionError("the levels hold no timer")
 
     def _ring_start_ms(self, level: Level) -> int:
         """Return the time at which the current rotation of one level of the timing wheel began."""
         ring_bits = level.shift + self._bits
-        return self._time_ms >> ring_bits << ring_bits
+        return self.time_ms >> ring_bits << ring_bits

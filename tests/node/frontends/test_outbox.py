@@ -21,18 +21,20 @@ def overheard(stream: MemoryStream) -> list[bytes]:
     return writes
 
 
-async def test_an_immediate_frame_is_written_without_the_pump() -> None:
+async def test_a_flushed_frame_is_written_without_the_pump() -> None:
     stream, client = stream_pair()
     outbox = Outbox(stream, Budget(), ignore, ignore)
-    outbox.add(b"one", immediate=True)
+    outbox.hold(b"one")
+    outbox.flush()
     assert await client.receive_some() == b"one"
 
 
-async def test_an_immediate_frame_takes_queued_ones_with_it() -> None:
+async def test_a_flushed_frame_takes_queued_ones_with_it() -> None:
     stream, _ = stream_pair()
     writes, outbox = overheard(stream), Outbox(stream, Budget(), ignore, ignore)
-    outbox.add(b"one", immediate=False)
-    outbox.add(b"two", immediate=True)
+    outbox.hold(b"one")
+    outbox.hold(b"two")
+    outbox.flush()
     assert writes == [b"onetwo"]
 
 
@@ -43,9 +45,10 @@ async def test_queued_frames_are_written_together_in_order(clock: MockClock) -> 
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outbox.pump, lambda: None)
         await wait_all_tasks_blocked()
-        outbox.add(b"one", immediate=False)
-        outbox.add(b"two", immediate=False)
-        outbox.add(b"three", immediate=True)
+        outbox.hold(b"one")
+        outbox.hold(b"two")
+        outbox.hold(b"three")
+        outbox.flush()
         outbox.close()
     assert writes == [b"onetwothree"]
 
@@ -56,8 +59,10 @@ async def test_the_rest_of_a_partial_write_follows_in_order() -> None:
     frame = bytes(range(256)) * (BUFFER_BYTES // 128)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(outbox.pump, lambda: None)
-        outbox.add(frame, immediate=True)
-        outbox.add(b"end", immediate=True)
+        outbox.hold(frame)
+        outbox.flush()
+        outbox.hold(b"end")
+        outbox.flush()
         received = b""
         while not received.endswith(b"end"):
             received += await client.receive_some(None)

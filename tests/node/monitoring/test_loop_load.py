@@ -1,30 +1,37 @@
 """The event loop's busy share, and the wait of deliveries for their turn."""
 
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 import trio
 
 from chronosdb.node.monitoring import loop_load
 from chronosdb.node.partition.writing.lateness import Lateness
-from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime import driver
 from chronosdb.node.runtime.clock import Clock
+from tests.support.agendas import DrivenAgenda
 from tests.support.in_process import broker
 
 
 @asynccontextmanager
 async def measured():
-    senders = Agenda(Clock(lambda: int(trio.current_time() * 1e9)))
+    loop = DrivenAgenda(Clock(lambda: int(trio.current_time() * 1e9)))
+    senders = loop.agenda
     load = loop_load.LoopLoad(senders, Lateness())
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(senders.run)
-        nursery.start_soon(load.run)
+        nursery.start_soon(loop.run)
+        nursery.start_soon(load.run, driver.current_driver() or SimpleNamespace(idle_s=0))
         yield load, senders
         nursery.cancel_scope.cancel()
 
 
-async def test_the_share_follows_a_real_loop_from_idle_to_busy(monkeypatch):
+def test_the_share_follows_a_real_loop_from_idle_to_busy(monkeypatch):
     monkeypatch.setattr(loop_load, "_SAMPLE_S", 0.01)
+    driver.run(be_idle_and_then_busy)
+
+
+async def be_idle_and_then_busy():
     with trio.fail_after(30):
         async with measured() as (load, _):
             assert load.busy() is None

@@ -8,6 +8,7 @@ import trio
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import DiskCounters
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import Draft, Journal, Log, LogFailed, LogOptions
 from chronosdb.wal.journal import ENTRY_BYTES_MAX
 from chronosdb.wire import messages as m
@@ -138,7 +139,7 @@ async def test_groups_without_members_are_not_visited(clock, monkeypatch):
 async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock):
     """A shutdown timeout cancels `close`, and the loop lives on for a moment."""
     async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
-        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), trio.Lock()
+        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), LogLock()
         log.reserve(1000)
         flushed_at_removal = []
         journal = Journal(
@@ -155,7 +156,8 @@ async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock)
         nursery.start_soon(loop.run)
         loop.writers.soon(loop.ask_for_journal)
         await node.wait(1)
-        loop.writers.soon(lambda: loop.append(log, lock, [Draft(1, 0, [b"x"])], 0, lambda: None))
+        journal.append(log, [Draft(1, 0, [b"x"])], 0)
+        loop.writers.soon(lambda: loop.commit(log, lock, lambda: None))
         await node.wait(1)
         async with lock:
             with trio.move_on_after(1):
@@ -168,7 +170,7 @@ async def test_a_cancelled_close_deletes_no_entry_whose_log_is_not_synced(clock)
 
 async def test_a_failed_commit_releases_its_logs(clock):
     async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
-        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), trio.Lock()
+        log, lock = Log.open(node.disk, "/log", LogOptions(), log_id=bytes(16)), LogLock()
         log.reserve(1000)
         journal = Journal(
             node.disk, "/journal", LogOptions(), 0, on_synced=lambda _: None, remove=lambda _: None
@@ -182,7 +184,8 @@ async def test_a_failed_commit_releases_its_logs(clock):
                 await loop.run()
 
         def append():
-            loop.append(log, lock, [Draft(1, 0, [b"x"])], 0, pytest.fail)
+            journal.append(log, [Draft(1, 0, [b"x"])], 0)
+            loop.commit(log, lock, pytest.fail)
             node.disk.fail_at(1)
 
         nursery.start_soon(run)
@@ -190,4 +193,4 @@ async def test_a_failed_commit_releases_its_logs(clock):
         await node.wait(1)
         loop.writers.soon(append)
         await node.wait(1)
-        assert not lock.locked()
+        assert not lock.is_held

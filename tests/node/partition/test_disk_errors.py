@@ -59,7 +59,7 @@ async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recover
         async with topic_broker(clock) as (node, client):
             node.disk.calls.clear()
             node.disk.fail_at(n)
-            with suppress(trio.EndOfChannel):
+            with suppress(trio.EndOfChannel, trio.BrokenResourceError):
                 await client.create_topic("u")
                 await client.get("a", topic="u")
             if node.disk.armed:

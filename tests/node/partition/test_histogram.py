@@ -35,30 +35,15 @@ def test_values_are_counted_at_the_first_bound_that_they_do_not_exceed(batches, 
     assert one.total == sum(everything)
 
 
-class SlowLog:
-    """A log whose fsync advances a fake clock by `takes_s`."""
-
-    def __init__(self) -> None:
-        self.clock_s = 0.0
-        self.takes_s = 0.0
-
-    def sync(self) -> None:
-        self.clock_s += self.takes_s
-
-    def now_s(self) -> float:
-        return self.clock_s
-
-
-def test_a_slow_disk_is_reported_once_a_minute(caplog):
-    log, counters = SlowLog(), DiskCounters(sync_s=Histogram((1.0,)))
+async def test_a_slow_disk_is_reported_once_a_minute(caplog, clock):
+    counters = DiskCounters(sync_s=Histogram((1.0,)))
     monitor = DiskMonitor("partition orders/3", counters)
     logged = []
     with caplog.at_level(logging.WARNING):
         for takes_s in (0.5, 2.0, 50.0, 9.0, 3.0):
-            log.takes_s = takes_s
+            clock.jump(takes_s)
             caplog.clear()
-            monitor.sync(log.sync, log.now_s)
-            monitor.count()
+            monitor.synced(takes_s)
             logged.append(caplog.messages)
     assert counters.sync_s.counts == [1, 4]
     assert [len(messages) for messages in logged] == [0, 1, 0, 0, 1]

@@ -30,7 +30,7 @@ def test_every_phase_leads_back_to_idle(phase):
 
 @pytest.mark.parametrize("wrong", [REPLICATING, IDLE], ids=["unstored", "unanswered"])
 async def test_a_group_cannot_skip_a_step(wrong):
-    cycle = Cycle()
+    cycle = Cycle(float)
     cycle.enter(IDLE)
     cycle.begin(DECIDING, [Mock()], 0)
     with pytest.raises(AssertionError):

@@ -51,6 +51,7 @@ def retention(monkeypatch: pytest.MonkeyPatch) -> FakeRetention:
     monkeypatch.setattr(source, "_AHEAD_BYTES", 1)
     monkeypatch.setattr(source, "_AHEAD_BYTES_MIN", 60)
     monkeypatch.setattr(gather, "READ_BYTES", 60)
+    monkeypatch.setattr("chronosdb.node.partition.stored.reader._SMALL_BYTES", 0)
     monkeypatch.setattr(schedule_scan, "_WINDOW", 4)
     fake = FakeRetention()
     monkeypatch.setattr(LogReader, "start", property(fake.start))

@@ -236,7 +236,7 @@ class Host:
             empty_journal(self.disk, DATA.path)
             return
         for replica in self.replica_manager.replicas():
-            if replica.log is not None and not replica.log_lock.locked():
+            if replica.log is not None and not replica.log_lock.is_held:
                 replica.log.flush()
                 self.life.loop.void(replica.log.directory)
 
@@ -247,7 +247,7 @@ class Host:
         """Flip a bit in a record of the first partition. Return False if it is not synced yet."""
         self.empty_journal()
         if self.life is not None and any(
-            r.log_lock.locked() for r in self.replica_manager.replicas()
+            r.log_lock.is_held for r in self.replica_manager.replicas()
         ):
             return False
         base = max(s.start.lsn for s in self.log().segments() if s.start.lsn <= record.lsn)

@@ -6,9 +6,9 @@ from functools import partial
 import pytest
 import trio
 
-from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.testing.clock import WallClock
+from tests.support.agendas import DrivenAgenda
 
 START_MS = 1_000_000_000
 HOUR_MS = 3_600_000
@@ -21,7 +21,8 @@ class Run:
         self._now_s = clock.current_time
         self.wall = WallClock(START_MS)
         self.clock = Clock(self.wall)
-        self.agenda = Agenda(self.clock)
+        self.loop = DrivenAgenda(self.clock)
+        self.agenda = self.loop.agenda
         self.calls = []
         self.a, self.b = partial(self._note, "a"), partial(self._note, "b")
 
@@ -34,7 +35,7 @@ async def running(clock):
     run = Run(clock)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(run.clock.watch)
-        nursery.start_soon(run.agenda.run)
+        nursery.start_soon(run.loop.run)
         yield run
         nursery.cancel_scope.cancel()
 
@@ -100,7 +101,7 @@ async def test_a_turn_ends_after_some_hundred_calls(autojump_clock):
     run = Run(autojump_clock)
     for _ in range(1000):
         run.agenda.soon(partial(run.a))
-    run.agenda.run_turn()
+    run.loop.turn()
     assert len(run.calls) == 256
 
 
@@ -108,9 +109,9 @@ async def test_a_turn_ends_after_a_few_milliseconds(autojump_clock):
     run = Run(autojump_clock)
     run.agenda.soon(partial(autojump_clock.jump, 0.005))
     run.agenda.soon(run.a)
-    run.agenda.run_turn()
+    run.loop.turn()
     assert not run.calls
-    run.agenda.run_turn()
+    run.loop.turn()
     assert run.calls == [("a", 5)]
 
 
@@ -118,7 +119,7 @@ async def test_work_for_the_next_turn_queues_behind_the_others(autojump_clock):
     run = Run(autojump_clock)
     run.agenda.soon(partial(run.agenda.next_turn, run.a))
     run.agenda.soon(run.b)
-    run.agenda.run_turn()
+    run.loop.turn()
     assert not run.calls
-    run.agenda.run_turn()
+    run.loop.turn()
     assert run.calls == [("b", 0), ("a", 0)]

@@ -2,7 +2,6 @@
 
 import threading
 import time
-from functools import partial
 from random import Random
 
 import pytest
@@ -11,7 +10,6 @@ import trio
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly, patiently
-from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.node.runtime.watched_views import WatchedViews
 from chronosdb.wal import LevelKV, MemoryKV
 from tests.support.in_process import topic_broker
@@ -42,15 +40,6 @@ async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
         disk.set()
     assert found == [b"x"] * 3
     root.close()
-
-
-async def test_the_event_loop_runs_while_an_inline_commit_hangs():
-    disk = threading.Event()
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(WorkerThreads().run_inline, partial(disk.wait, 20))
-        await trio.sleep(0.05)
-        assert nursery.child_tasks
-        disk.set()
 
 
 async def test_requests_wait_for_a_stalled_lookup_and_then_get_the_right_answer(clock):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from typing import TYPE_CHECKING
 
-from chronosdb.wal.crc import crc32c
+from chronosdb.wal.crc import crc32c_of, extend
 from chronosdb.wal.errors import CorruptRecord
 from chronosdb.wal.record import HEADER_BYTES, Point, Record
 
@@ -29,6 +29,9 @@ def encode_group(
     """Encode records for a single write that starts at the record boundary `point`.
 
     Return the buffers to write, the records, and the boundary after the last record.
+
+    Raises:
+        ValueError: a number does not fit its field.
     """
     buffers: list[bytes] = []
     records: list[Record] = []
@@ -40,20 +43,15 @@ def encode_group(
         length = HEADER_BYTES + len(body)
         ts_ms = max(draft.ts_ms, ts_ms)
         kind, epoch, offsets, positions = draft.kind, draft.epoch, draft.offsets, draft.positions
-        fields = _FIELDS.pack(
-            length,
-            lsn,
-            synced_lsn,
-            offset,
-            position,
-            ts_ms,
-            epoch,
-            offsets,
-            positions,
-            kind,
-            0,
-        )
-        buffers += (_CRC.pack(crc32c(body, crc32c(fields))), fields, body)
+        if not kind:
+            raise ValueError("a record's kind must not be 0")
+        try:
+            fields = _FIELDS.pack(
+                length, lsn, synced_lsn, offset, position, ts_ms, epoch, offsets, positions, kind, 0
+            )
+        except struct.error as error:
+            raise ValueError(f"a record's numbers must fit their fields: {error}") from None
+        buffers += (_CRC.pack(extend(crc32c_of(fields), body)), fields, body)
         view = memoryview(body)
         records.append(
             Record(lsn, synced_lsn, kind, epoch, ts_ms, offset, offsets, position, positions, view)
@@ -113,7 +111,7 @@ def decode(header: bytes, body: bytes, lsn: int) -> Record:
     assert own_lsn == lsn, "body_bytes must be called first"
     if length != HEADER_BYTES + len(body):
         raise CorruptRecord(lsn, "the file ends inside the record body")
-    if crc32c(body, crc32c(fields)) != crc:
+    if extend(crc32c_of(fields), body) != crc:
         raise CorruptRecord(lsn, "the checksum does not match")
     if kind == 0 or zero != 0 or synced_lsn > lsn:
         raise CorruptRecord(lsn, "invalid header fields; a newer version may have written them")

@@ -6,7 +6,7 @@ reference on the test vectors.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from importlib import import_module
 from typing import Protocol
 
@@ -54,9 +54,14 @@ def choose(candidate: Checksum | None) -> Checksum:
 
 
 crc32c = choose(accelerated())
-_fresh_crc32c = definition if crc32c is definition else import_module("google_crc32c.cext").value
+_native = None if crc32c is definition else import_module("google_crc32c.cext")
+#: Two forms of `crc32c` that cost no call of a Python function: of new bytes, and after a `crc`.
+crc32c_of: Callable[[bytes], int] = _native.value if _native else definition
+extend: Callable[[int, bytes], int] = (
+    _native.extend if _native else lambda crc, data: definition(data, crc)
+)
 
 
 def crc32c_each(pieces: Iterable[bytes]) -> list[int]:
     """Return the CRC-32C of each byte string, avoiding per-item Python call overhead."""
-    return list(map(_fresh_crc32c, pieces))
+    return list(map(crc32c_of, pieces))

@@ -27,6 +27,8 @@ class File(Protocol):
 
     #: Whether file descriptors were running low at the open. Such a file is closed after each use.
     is_scarce: bool
+    #: The operating system's descriptor of the open file; -1 if it has none.
+    fd: int
 
     def pread(self, n: int, pos: int) -> bytes:
         """Read `n` bytes at `pos`; return fewer only at the end of the file."""

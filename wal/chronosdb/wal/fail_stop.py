@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from chronosdb.wal.errors import DiskFull, LogFailed
-
-if TYPE_CHECKING:
-    from contextlib import AbstractContextManager
 
 
 class FailStop:
-    """Records a log's first write error and rejects later writes."""
+    """Records a log's first write error and rejects later writes.
+
+    As a context it guards a block of writes: any error except DiskFull fails the log permanently,
+    and is raised as LogFailed.
+    """
 
     def __init__(self, directory: str) -> None:
         self._directory = directory
@@ -25,14 +24,6 @@ class FailStop:
                 f"log {self._directory} rejects all writes after an earlier error: {self.error!r}"
             ) from self.error
 
-    def watch(self) -> AbstractContextManager[None, None]:
-        """Guard a block of writes: any error except DiskFull fails the log permanently.
-
-        Raises:
-            LogFailed: wraps the error.
-        """
-        return self
-
     def __enter__(self) -> None:
         pass
 
@@ -40,7 +31,11 @@ class FailStop:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: object
     ) -> None:
         if error is not None and not isinstance(error, DiskFull):
-            self.error = error
-            raise LogFailed(
-                f"cannot write to log {self._directory}; it now rejects all writes: {error!r}"
-            ) from error
+            raise self.fail(error) from error
+
+    def fail(self, error: BaseException) -> LogFailed:
+        """Fail the log permanently, and return the error to raise."""
+        self.error = error
+        return LogFailed(
+            f"cannot write to log {self._directory}; it now rejects all writes: {error!r}"
+        )

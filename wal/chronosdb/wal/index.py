@@ -67,7 +67,8 @@ class SparseIndex:
     def extend(self, records: Iterable[Record]) -> SparseIndex:
         """Add records in order and return self."""
         for record in records:
-            self.add(record)
+            if record.lsn >= self._next:
+                self.add(record)
         return self
 
     def floor(self, column: Column, at_most: int) -> int:

@@ -21,7 +21,7 @@ from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND, Draft, Point
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from chronosdb.wal.disk import Disk
+    from chronosdb.wal.disk import Disk, File
     from chronosdb.wal.record import Record
 
 JOURNAL_ID: Final = b"chronos.journal."
@@ -43,7 +43,7 @@ _OVERHEAD: Final = HEADER_BYTES + ENTRY.size + 255
 class Journal:
     """The journal's writer.
 
-    One thread at a time may use it, except for `void`. Nothing may be staged during `commit`,
+    One thread at a time may use it, except for `void`. Nothing may be staged during a commit,
     `reserve`, `seal`, `drop_before` and `clear`.
     """
 
@@ -76,6 +76,8 @@ class Journal:
         self._log: Log | None = None
         self._on_synced = on_synced
         self._remove = remove
+        #: The size of the journal's records. Any thread may read it.
+        self.nbytes = 0
         self._buffers: list[bytes] = []
         self._ends: list[tuple[Log, int]] = []
         # Invariant: allocated bytes that no staged entry needs, so no commit finds the disk full.
@@ -84,12 +86,6 @@ class Journal:
         self._next_entry = 0
         # The number after the last entry of each log that has entries, by the log's directory.
         self._entry_ends: dict[str, int] = {}
-
-    @property
-    def nbytes(self) -> int:
-        """The size of the journal's records. Any thread may read it."""
-        log = self._log
-        return 0 if log is None else log.end_lsn - log.start_lsn
 
     @property
     def is_low(self) -> bool:
@@ -121,13 +117,29 @@ class Journal:
         return records
 
     def commit(self) -> None:
-        """Write and sync the staged entries. Does blocking I/O, and may raise LogFailed."""
+        """Write the staged entries unless `begin_commit` has, and sync them. May raise LogFailed."""
         assert self._log is not None
-        self._log.append([Draft(ENTRIES_KIND, 0, self._buffers, len(self._ends))])
+        if self._buffers:
+            self.begin_commit()
         self._log.sync()
+        self._confirm()
+
+    def begin_commit(self) -> File:
+        """Write the staged entries, and return the file for the caller to sync."""
+        assert self._log is not None
+        buffers, self._buffers = self._buffers, []
+        return self._log.begin_commit(Draft(ENTRIES_KIND, 0, buffers, len(self._ends)))
+
+    def end_commit(self, error: OSError | None) -> None:
+        """Take the outcome of the caller's fdatasync. Raise LogFailed if that is an error."""
+        assert self._log is not None
+        self._log.end_commit(error)
+        self._confirm()
+
+    def _confirm(self) -> None:
         for log, end_lsn in self._ends:
             log.confirm(end_lsn)
-        self._buffers, self._ends = [], []
+        self._ends = []
 
     def reserve(self) -> None:
         """Allocate space for the next commits. Does blocking I/O.
@@ -137,7 +149,7 @@ class Journal:
             LogFailed: the disk failed.
         """
         if self._log is None:
-            with FailStop(self._directory).watch(), full_disk_is_clean("create the journal"):
+            with FailStop(self._directory), full_disk_is_clean("create the journal"):
                 log = Log.open(self._disk, self._directory, self._options, log_id=JOURNAL_ID)
             if log.end_lsn < self._start_lsn:
                 log.reset(Point(self._start_lsn, self._next_entry, 0, 0))
@@ -156,13 +168,15 @@ class Journal:
             self._log.sync()
         finally:
             self._room = self._log.reserved_bytes
+        self.nbytes += record.nbytes
         return Point(record.lsn, record.offset, 0, 0)
 
     def drop_before(self, start: Point) -> None:
         """Delete the segments before `start`, whose logs were all synced. Raises as `reserve`."""
         assert self._log is not None
         self._log.drop_before(start.lsn)
-        with FailStop(self._directory).watch():
+        self.nbytes = self._log.end_lsn - self._log.start_lsn
+        with FailStop(self._directory):
             for name in self._disk.listdir(self._directory):
                 if (mark := layout.void_mark(name)) is not None and mark[0] <= start.offset:
                     self._disk.unlink(layout.join(self._directory, name))
@@ -174,9 +188,9 @@ class Journal:
         if self._log is not None:
             self._start_lsn = self._log.end_lsn
             self._log.flush()
-            with FailStop(self._directory).watch():
+            with FailStop(self._directory):
                 self._remove(self._start_lsn)
-        self._log, self._room, self._ahead = None, 0, _AHEAD_MIN
+        self._log, self.nbytes, self._room, self._ahead = None, 0, 0, _AHEAD_MIN
         self._entry_ends.clear()
 
     def void(self, directory: str) -> None:
@@ -197,7 +211,9 @@ class Journal:
     def _add(self, log: Log, lsn: int, raw: bytes, committed_lsn: int) -> None:
         name = log.name
         head = ENTRY.pack(log.last_base_lsn, lsn, committed_lsn, len(raw), len(name))
-        self._room -= len(head) + len(name) + len(raw) + (0 if self._ends else HEADER_BYTES)
+        nbytes = ENTRY.size + len(name) + len(raw) + (0 if self._ends else HEADER_BYTES)
+        self._room -= nbytes
+        self.nbytes += nbytes
         self._buffers += (head, name, raw)
         self._ends.append((log, lsn + len(raw)))
         self._entry_ends[log.directory] = self._next_entry = self._next_entry + 1

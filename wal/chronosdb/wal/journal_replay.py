@@ -142,7 +142,7 @@ def replay(disk: Disk, data_dir: DataDir, content: JournalContent) -> list[str]:
     lost = []
     for name, writes in content.writes.items():
         directory = data_dir.partition(name)
-        with FailStop(directory).watch():
+        with FailStop(directory):
             if not _replay_log(disk, directory, writes, careful=bool(content.damage)):
                 lost.append(name)
     return lost
@@ -278,7 +278,7 @@ class _PatchedFile:
     def __init__(self, file: File) -> None:
         self._file = file
         self._patches: list[tuple[int, bytes]] = []
-        self.is_scarce = file.is_scarce
+        self.is_scarce, self.fd = file.is_scarce, -1
         self.close = file.close
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:

@@ -54,7 +54,7 @@ from chronosdb.wal.view import Segment, View
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
 
-    from chronosdb.wal.disk import Disk
+    from chronosdb.wal.disk import Disk, File
     from chronosdb.wal.inspection import Inspection
     from chronosdb.wal.options import LogOptions
     from chronosdb.wal.record import Draft, Record
@@ -162,10 +162,7 @@ class Log(ReadableLog):
     @property
     def reserved_bytes(self) -> int:
         """The bytes that can be appended without allocating space or starting a segment."""
-        if self._segment is None:
-            return 0
-        staged = self._reader.staged
-        return self._segment.reserved - (0 if staged is None else len(staged[2]))
+        return 0 if self._segment is None else self._segment.reserved_lsn - self.end_lsn
 
     @property
     def has_deferred_repair(self) -> bool:
@@ -216,11 +213,11 @@ class Log(ReadableLog):
             self._reserve(nbytes, emergency=True, seal=True)
             segment = self._writer()
         elif nbytes > segment.capacity:
-            with self._fail_stop.watch():
+            with self._fail_stop:
                 segment = self._roll(segment)
         buffers, records, tail = encode_group(drafts, self._reader.tail, self._synced_lsn)
         assert tail.lsn == self.end_lsn + nbytes
-        self._write(segment, buffers, records)
+        self._write(segment, buffers, records, tail)
         return records
 
     def copy(self, raw: bytes) -> list[Record]:
@@ -256,8 +253,9 @@ class Log(ReadableLog):
     def can_stage(self, nbytes: int) -> bool:
         """Return whether all records are durable, and `nbytes` more fit into reserved space."""
         return (
-            self._synced_lsn == self._reader.view.tail.lsn
-            and nbytes <= self.reserved_bytes
+            self._synced_lsn == self.end_lsn
+            and self._segment is not None
+            and self.end_lsn + nbytes <= self._segment.reserved_lsn
             and self._fail_stop.error is None
         )
 
@@ -310,12 +308,28 @@ class Log(ReadableLog):
                 the retry could report success for lost data.
         """
         segment = self._writer()
-        end_lsn = self.end_lsn
-        if self._flushed_lsn == end_lsn:
+        if self._flushed_lsn == self.end_lsn:
             return
-        with self._fail_stop.watch():
+        with self._fail_stop:
             segment.sync()
-            if self.on_synced is not None:
+        self.end_commit(None)
+
+    def begin_commit(self, draft: Draft) -> File:
+        """Append a record to reserved space, and return the file that the caller must sync.
+
+        The next call must be `end_commit`, or else `sync`. May raise LogFailed.
+        """
+        segment = self._writer()
+        self._write(segment, *encode_group((draft,), self._reader.view.tail, self._synced_lsn))
+        return segment.opened()
+
+    def end_commit(self, error: OSError | None) -> None:
+        """Take the outcome of the caller's fdatasync as that of `sync`. May raise LogFailed."""
+        end_lsn = self.end_lsn
+        if error is not None:
+            raise self._fail_stop.fail(error) from error
+        if self.on_synced is not None:
+            with self._fail_stop:
                 self.on_synced(end_lsn)
         self._synced_lsn = self._flushed_lsn = end_lsn
 
@@ -335,7 +349,7 @@ class Log(ReadableLog):
             return
         if self._flushed_lsn < self._synced_lsn:
             self.sync()  # Later records may replace the deleted ones, and the journal may be lost.
-        with self._fail_stop.watch():
+        with self._fail_stop:
             start = self._reader.view.segments[first_kept].start
             mark_start(self.disk, self.directory, start.lsn)
             self._reader.begin_at(first_kept)
@@ -363,7 +377,7 @@ class Log(ReadableLog):
             return
         view = self._reader.view_up_to(lsn)
         self._leave_journal()
-        with self._fail_stop.watch():
+        with self._fail_stop:
             mark_cut(self.disk, self.directory, lsn)
         self._resume_with(segment, view)
 
@@ -379,7 +393,7 @@ class Log(ReadableLog):
         """
         segment = self._writer()
         self._leave_journal()
-        with self._fail_stop.watch():
+        with self._fail_stop:
             begin_reset(self.disk, self.directory, SegmentHeader(self.log_id, start))
         index = SparseIndex(start.lsn, self.options.index_interval_bytes)
         cuts = self._reader.view.cuts + 1
@@ -403,7 +417,7 @@ class Log(ReadableLog):
         if self.spendable(emergency=False) < segment.nbytes:
             raise DiskFull(f"no space to copy a segment of {segment.nbytes} bytes: free disk space")
         if base_lsn == writer.base_lsn:
-            with self._fail_stop.watch():
+            with self._fail_stop:
                 self._roll(writer)
         return SegmentCopy(self.disk, self.directory, segment, self._reader.view.cuts)
 
@@ -420,7 +434,7 @@ class Log(ReadableLog):
         self._writer()
         if copy.cuts != self._reader.view.cuts or copy.segment not in self.segments():
             raise OutOfRange(f"the segment at lsn {copy.segment.start.lsn} has just changed")
-        with self._fail_stop.watch():
+        with self._fail_stop:
             self.disk.fsync_dir(self.directory)
             self.disk.rename(copy.path, copy.target)
             self.disk.fsync_dir(self.directory)
@@ -510,7 +524,7 @@ class Log(ReadableLog):
                 self._write_staged(segment)
                 if self._tail_repair is not None and self._tail_repair[0] is self._reader.view:
                     self._tail_repair[1]()
-                with self._fail_stop.watch():
+                with self._fail_stop:
                     self._seal(segment)
         except DiskFull:
             # The records are durable; only the sidecar did not fit.
@@ -531,7 +545,7 @@ class Log(ReadableLog):
         return SegmentHeader(self.log_id, view.segments[i].start), view.end(i).lsn
 
     def _overwrite(self, header: SegmentHeader, lsn: int, raw: bytes, *, padding: int) -> None:
-        with self._fail_stop.watch():
+        with self._fail_stop:
             written = write_in_place(self.disk, self.directory, header, lsn, raw, padding=padding)
         if not written:
             raise OutOfRange(f"the segment with lsn {lsn} has just been dropped")
@@ -542,7 +556,7 @@ class Log(ReadableLog):
         This includes the directory, in case the previous process died right after creating a
         segment. Otherwise readers could see records that a power loss would remove.
         """
-        with self._fail_stop.watch():
+        with self._fail_stop:
             files = take_inventory(self.disk, self.directory)
             for name in files.temporary:
                 self.disk.unlink(layout.join(self.directory, name))
@@ -561,7 +575,7 @@ class Log(ReadableLog):
         """Make the journal's entries of this log unnecessary, and then have them voided."""
         if self._flushed_lsn < self._synced_lsn:
             self.sync()
-        with self._fail_stop.watch():
+        with self._fail_stop:
             self.on_discard()
 
     def _resume_with(self, segment: SegmentWriter, view: View) -> None:
@@ -577,8 +591,8 @@ class Log(ReadableLog):
         index = view.segments[-1].index
         assert index is not None
         self._index = index
-        self._reader.set_view(view)
-        with self._fail_stop.watch():
+        self._show(view)
+        with self._fail_stop:
             finish_reset(self.disk, self.directory, self.log_id)
         self._start_writing()
         self._reader.close_files()
@@ -588,15 +602,16 @@ class Log(ReadableLog):
         segment: SegmentWriter,
         buffers: Sequence[bytes | memoryview],
         records: Sequence[Record],
+        tail: Point,
     ) -> None:
         """Append records in one write and make them visible to readers."""
-        last = records[-1]
-        with self._fail_stop.watch():
-            segment.write(buffers, last.next_lsn - self.end_lsn)
+        with self._fail_stop:
+            segment.write(buffers, tail.lsn - records[0].lsn)
         self._index.extend(records)
-        self._last_epoch = last.epoch
+        self._last_epoch = records[-1].epoch
         # Last, because it makes the records visible to the reading threads.
-        self._reader.advance(last.end)
+        view = self._reader.view
+        self._show(View(view.segments, tail, view.cuts))
 
     def _stage(self, raw: bytes, records: Sequence[Record], tail: Point) -> None:
         reader = self._reader
@@ -608,11 +623,11 @@ class Log(ReadableLog):
             reader.staged[2].extend(raw)
         self._index.extend(records)
         self._last_epoch = records[-1].epoch
-        reader.advance(tail)
+        self._show(View(reader.view.segments, tail, reader.view.cuts))
 
     def _write_staged(self, segment: SegmentWriter) -> None:
         if (staged := self._reader.staged) is not None:
-            with self._fail_stop.watch():
+            with self._fail_stop:
                 segment.write([bytes(staged[2])], len(staged[2]))
             self._reader.staged = None
 
@@ -632,12 +647,13 @@ class Log(ReadableLog):
         nbytes = records[end - 1].next_lsn - lsn
         self._reserve(nbytes, emergency=True, seal=records[first].kind == SEAL_KIND)
         at = lsn - records[0].lsn
-        self._write(self._writer(), [memoryview(raw)[at : at + nbytes]], records[first:end])
+        piece = memoryview(raw)[at : at + nbytes]
+        self._write(self._writer(), [piece], records[first:end], records[end - 1].end)
         return end
 
     def _reserve(self, nbytes: int, *, emergency: bool, seal: bool = False) -> None:
         segment = self._writer()
-        with self._fail_stop.watch():
+        with self._fail_stop:
             if seal or nbytes > segment.capacity:
                 if self.spendable(emergency=emergency) < nbytes:
                     raise DiskFull(f"no space for {nbytes} bytes in a new segment: free disk space")
@@ -689,5 +705,6 @@ class Log(ReadableLog):
         self._fail_stop.check()
         if self._segment is None:
             raise LogClosed(f"log {self.directory} is closed or read-only")
-        self._write_staged(self._segment)
+        if self._reader.staged is not None:
+            self._write_staged(self._segment)
         return self._segment

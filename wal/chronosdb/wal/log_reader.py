@@ -78,13 +78,6 @@ class LogReader:
         """The end of the log, just after its newest record."""
         return self.view.tail
 
-    def advance(self, tail: Point) -> None:
-        """Make newly appended records visible to readers, up to the new end of the log.
-
-        The caller must already have added those records to the index.
-        """
-        self.view = View(self.view.segments, tail, self.view.cuts)
-
     def add_segment(self, segment: Segment) -> None:
         """Add a new last segment. The previous segment's index file must be on disk."""
         *older, sealed = self.view.segments
@@ -94,13 +87,6 @@ class LogReader:
     def begin_at(self, i: int) -> None:
         """Hide the oldest `i` segments from readers, so that their files can be removed."""
         self.view = View(self.view.segments[i:], self.tail, self.view.cuts)
-
-    def set_view(self, view: View) -> None:
-        """Switch readers to a new snapshot of the log's segment list.
-
-        Segment files that are not in the new list can then be deleted.
-        """
-        self.view = view
 
     def view_up_to(self, lsn: int) -> View:
         """Return the segment list and log end that a truncation at `lsn` would leave.

@@ -40,7 +40,7 @@ class OsFile:
     """A file descriptor that is closed at the latest when this object is collected."""
 
     def __init__(self, fd: int) -> None:
-        self._fd = fd
+        self.fd = fd
         # The system hands out the lowest free number, so all below this one are in use.
         self.is_scarce = 0 <= resource.getrlimit(resource.RLIMIT_NOFILE)[0] // _KEPT_SHARE <= fd
 
@@ -48,48 +48,39 @@ class OsFile:
         self.close()
 
     def pread(self, n: int, pos: int) -> bytes:
-        data = os.pread(self._fd, n, pos)
-        while len(data) < n and (more := os.pread(self._fd, n - len(data), pos + len(data))):
+        data = os.pread(self.fd, n, pos)
+        while len(data) < n and (more := os.pread(self.fd, n - len(data), pos + len(data))):
             data += more
         return data
 
     def pwrite(self, buffers: Sequence[bytes | memoryview], pos: int) -> None:
-        for first in range(0, len(buffers), _BUFFERS_MAX):
-            pos = self._write_some(buffers[first : first + _BUFFERS_MAX], pos)
-
-    def _write_some(self, buffers: Sequence[bytes | memoryview], pos: int) -> int:
-        written = os.pwritev(self._fd, buffers, pos)
-        end = pos + sum(map(len, buffers))
-        pos += written
-        if pos < end:
-            rest = memoryview(b"".join(buffers))[written:]
-            while rest:
-                step = os.pwrite(self._fd, rest, pos)
-                rest = rest[step:]
-                pos += step
-        return pos
+        written = os.pwritev(self.fd, buffers[:_BUFFERS_MAX], pos)
+        if written < sum(map(len, buffers)):
+            data = memoryview(b"".join(buffers))
+            while written < len(data):
+                written += os.pwrite(self.fd, data[written:], pos + written)
 
     def allocate(self, pos: int, n: int) -> bool:
         with full_disk_is_clean(f"reserve {n} bytes"):
             try:
-                os.posix_fallocate(self._fd, pos, n)
+                os.posix_fallocate(self.fd, pos, n)
             except OSError as error:
                 if error.errno not in _CANNOT_ALLOCATE:
                     raise
         # ZFS reports success, but only makes a sparse file.
-        return os.fstat(self._fd).st_blocks * _STAT_BLOCK_BYTES >= pos + n
+        return os.fstat(self.fd).st_blocks * _STAT_BLOCK_BYTES >= pos + n
 
     def fdatasync(self) -> None:
-        os.fdatasync(self._fd)
+        os.fdatasync(self.fd)
 
     def truncate(self, size: int) -> None:
-        os.ftruncate(self._fd, size)
+        os.ftruncate(self.fd, size)
 
     def size(self) -> int:
-        return os.fstat(self._fd).st_size
+        return os.fstat(self.fd).st_size
 
     def close(self) -> None:
-        fd, self._fd = self._fd, -1
+        fd, self.fd = self.fd, -1
         if fd >= 0:
             os.close(fd)
 

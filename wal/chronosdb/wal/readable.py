@@ -14,6 +14,7 @@ if TYPE_CHECKING:
     from chronosdb.wal.errors import CorruptRecord
     from chronosdb.wal.log_reader import LogReader
     from chronosdb.wal.record import Point, Record
+    from chronosdb.wal.view import View
 
 
 class ReadableLog:
@@ -26,6 +27,20 @@ class ReadableLog:
         self.name = layout.base_name(reader.directory).encode()
         """The last component of the directory's path."""
         self.options = reader.options
+        self._show(reader.view)
+
+    def _show(self, view: View) -> None:
+        """Switch readers to a new end of the log. New records must be in the index already."""
+        self._reader.view, tail = view, view.tail
+        #: The LSN, the event offset and the delivery position of the next record.
+        self.end_lsn, self.next_offset, self.next_position = tail.lsn, tail.offset, tail.position
+        #: The time of the last record; 0 in an empty log.
+        self.last_ts_ms = tail.ts_ms
+
+    @property
+    def last_base_lsn(self) -> int:
+        """The LSN at which the last segment begins."""
+        return self._reader.view.segments[-1].start.lsn
 
     @property
     def corruption(self) -> CorruptRecord | None:
@@ -50,31 +65,6 @@ class ReadableLog:
     def start_offset(self) -> int:
         """The event offset at the start of the log."""
         return self._reader.start.offset
-
-    @property
-    def last_base_lsn(self) -> int:
-        """The LSN at which the last segment begins."""
-        return self._reader.view.segments[-1].start.lsn
-
-    @property
-    def end_lsn(self) -> int:
-        """LSN of the next record."""
-        return self._reader.view.tail.lsn
-
-    @property
-    def next_offset(self) -> int:
-        """The next event offset."""
-        return self._reader.view.tail.offset
-
-    @property
-    def next_position(self) -> int:
-        """The next delivery position: the sequence number that an event gets when it fires."""
-        return self._reader.view.tail.position
-
-    @property
-    def last_ts_ms(self) -> int:
-        """Time of the last record; 0 in an empty log."""
-        return self._reader.view.tail.ts_ms
 
     def segments(self) -> list[SegmentInfo]:
         """Return all segments, oldest first. There is at least one."""

@@ -15,10 +15,6 @@ HEADER_BYTES = 64
 # A record of this kind seals the open segment and begins the next, in every copy of the log.
 SEAL_KIND = 0xFFFF
 
-_U16 = 1 << 16
-_U32 = 1 << 32
-_I63 = 1 << 63
-
 
 class Draft(Struct, frozen=True, gc=False):
     """A record that has not been appended yet.
@@ -26,9 +22,6 @@ class Draft(Struct, frozen=True, gc=False):
     The buffers in `body` are stored contiguously. `offsets` is the number of events that the record
     publishes. `positions` is the number that it fires (releases to consumers). If `ts_ms` is before
     the previous record's timestamp, the log stores that timestamp instead.
-
-    Raises:
-        ValueError: a number does not fit its field.
     """
 
     kind: int
@@ -37,19 +30,6 @@ class Draft(Struct, frozen=True, gc=False):
     offsets: int = 0
     positions: int = 0
     epoch: int = 0
-
-    def __post_init__(self) -> None:
-        # One comparison checks all three counts: a negative number has every high bit set.
-        counts = self.offsets | self.positions | self.epoch
-        if not 1 <= self.kind < _U16:
-            raise ValueError(f"record kind must be 1..65535, not {self.kind}")
-        if not -_I63 <= self.ts_ms < _I63:
-            raise ValueError(f"ts_ms must fit 64 bits, not {self.ts_ms}")
-        if not 0 <= counts < _U32:
-            raise ValueError(
-                "a record's event counts and epoch must fit 32 bits and not be negative; got "
-                f"offsets={self.offsets}, positions={self.positions}, epoch={self.epoch}"
-            )
 
     @property
     def nbytes(self) -> int:
@@ -112,7 +92,7 @@ class Record(Struct, frozen=True, gc=False):
     def end(self) -> Point:
         """The boundary at which this record ends and the next one begins."""
         return Point(
-            self.next_lsn,
+            self.lsn + HEADER_BYTES + len(self.body),
             self.offset + self.offsets,
             self.position + self.positions,
             self.ts_ms,

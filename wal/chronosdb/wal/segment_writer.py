@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.errors import DiskFull
-from chronosdb.wal.segment import file_position
+from chronosdb.wal.segment import SEGMENT_HEADER_BYTES, file_position
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Sequence
@@ -77,9 +77,9 @@ class SegmentWriter:
         return self._size - self._end
 
     @property
-    def reserved(self) -> int:
-        """Bytes that are allocated and not yet written."""
-        return self._allocated - self._end
+    def reserved_lsn(self) -> int:
+        """The LSN at which the allocated space ends."""
+        return self.base_lsn + self._allocated - SEGMENT_HEADER_BYTES
 
     def widen(self, nbytes: int) -> None:
         """Let an empty segment exceed its normal size, so that one oversized record fits."""
@@ -97,7 +97,7 @@ class SegmentWriter:
             return
         limit = self._size - self._allocated
         n = allocation(need, self._step, limit, spendable())
-        self._reserves = self._reserves and self._opened().allocate(self._allocated, n)
+        self._reserves = self._reserves and self.opened().allocate(self._allocated, n)
         self._allocated += n if self._reserves else need
         self._step = min(2 * self._step, self._options.allocate_max_bytes)
 
@@ -108,28 +108,28 @@ class SegmentWriter:
         about twice as slow. A small write therefore also fills the next blocks with zeros,
         but never with more than this writer has appended, so quiet logs pay little.
         """
-        assert 0 < nbytes <= self.capacity
         end = self._end + nbytes
+        assert self._end < end <= self._size
         if end > self._filled and nbytes <= _SMALL_WRITE_BYTES:
             zeros = _ZEROS[: max(0, min(self._end - self._first, self._allocated - end))]
             buffers, self._filled = [*buffers, zeros], end + len(zeros)
-        self._opened().pwrite(buffers, self._end)
+        self.opened().pwrite(buffers, self._end)
         self._end = end
         self._allocated = max(self._allocated, self._end)
 
     def sync(self) -> None:
         """Make all writes durable."""
-        file = self._opened()
+        file = self.opened()
         file.fdatasync()
         if file.is_scarce:
             self.close()
 
     def trim(self) -> None:
         """Truncate the file after the last record, and sync."""
-        size = self._opened().size()
+        size = self.opened().size()
         assert size >= self._end, f"the file lost {self._end - size} bytes while it was open"
         if size > self._end:
-            self._opened().truncate(self._end)
+            self.opened().truncate(self._end)
         self.sync()
         self._allocated = self._filled = self._end
 
@@ -141,9 +141,9 @@ class SegmentWriter:
         """
         pos = file_position(self.base_lsn, max(from_lsn, self.base_lsn))
         while pos < self._end:
-            data = self._opened().pread(min(_REWRITE_BYTES, self._end - pos), pos)
+            data = self.opened().pread(min(_REWRITE_BYTES, self._end - pos), pos)
             assert data, "the segment file is shorter than its records"
-            self._opened().pwrite([data], pos)
+            self.opened().pwrite([data], pos)
             pos += len(data)
 
     def close(self) -> None:
@@ -152,7 +152,8 @@ class SegmentWriter:
         if file is not None:
             file.close()
 
-    def _opened(self) -> File:
+    def opened(self) -> File:
+        """Return the segment's file, opening it if necessary."""
         if self._file is None:
             self._file = self._open_file()
         return self._file

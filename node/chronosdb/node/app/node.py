@@ -74,6 +74,7 @@ from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.budget import Budget
+from chronosdb.node.runtime.driver import current_driver
 from chronosdb.node.runtime.environment import (
     Environment,
     Listeners,
@@ -82,6 +83,7 @@ from chronosdb.node.runtime.environment import (
     bound_address,
 )
 from chronosdb.node.runtime.streams import Stream
+from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
 from chronosdb.node.tls.node_tls import NodeTls
@@ -118,7 +120,8 @@ class Node:
 
     def __init__(self, config: Config, env: Environment | None = None) -> None:
         self._config = config
-        self._env = (env or Environment()).watched()
+        env = env or Environment(threads=WorkerThreads(async_fsync=config.async_fsync))
+        self._env = env.watched()
         self._tls = NodeTls(self._env, config)
         self._kafka = KafkaListener(self._env, config, self._tls)
         self._webhooks = WebhookSupport(self._env, config)
@@ -229,8 +232,8 @@ class Node:
             for task in (self.service.run, *upkeep, backend.coordinator.run):
                 nursery.start_soon(task)
             nursery.start_soon(self._run_history, mode, backend)
-            if self._env.clock.is_real:
-                nursery.start_soon(load.run)
+            if (driver := current_driver()) is not None:
+                nursery.start_soon(load.run, driver)
             if config.http is not None:
                 nursery.start_soon(self._run_metrics, mode, backend, server, scrubber, load)
             drained = trio.Event()

@@ -218,6 +218,12 @@ class Config:
         low="1ms",
         high="1m",
     )
+    async_fsync: bool = setting(
+        "true",
+        BOOLEAN,
+        "Have the kernel sync commits in the background, which is faster than a thread and as "
+        "durable. Set it to false if the node must keep answering while its file system is frozen.",
+    )
     segment_bytes: int = setting(
         "512MB",
         SIZE,

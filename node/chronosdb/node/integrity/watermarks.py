@@ -17,7 +17,7 @@ from functools import partial
 from typing import Final
 
 from chronosdb.wal import Disk, DiskFull, Log, layout
-from chronosdb.wal.crc import crc32c
+from chronosdb.wal.crc import crc32c_of
 from chronosdb.wal.disk import full_disk_is_clean
 
 #: Log id, kind, value. A checksum follows.
@@ -201,4 +201,4 @@ def _decode(data: bytes) -> Iterator[tuple[int, tuple[bytes, int] | None, int]]:
 
 def _encode(log_id: bytes, kind: int, value: int) -> bytes:
     body = _CELL.pack(log_id, kind, value)
-    return body + crc32c(body).to_bytes(4, "little")
+    return body + crc32c_of(body).to_bytes(4, "little")

@@ -3,45 +3,26 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable
 from typing import Final
 
 import trio
-from typing_extensions import override
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.partition.writing.lateness import LATE_MS, Lateness
 from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.driver import Driver
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 
 _SAMPLE_S: Final = 1.0
 #: `LoopLoad.busy` covers this many intervals between samples.
 _INTERVALS: Final = 10
 
 
-class _Waits(trio.abc.Instrument):
-    """Sums the time that the event loop waits for work. With work ready, its timeout is 0."""
-
-    def __init__(self, now_s: Callable[[], float]) -> None:
-        self._now_s = now_s
-        self._began_s = 0.0
-        self.total_s = 0.0
-
-    @override
-    def before_io_wait(self, timeout: float) -> None:
-        if timeout:
-            self._began_s = self._now_s()
-
-    @override
-    def after_io_wait(self, timeout: float) -> None:
-        if timeout:
-            self.total_s += self._now_s() - self._began_s
-
-
 class LoopLoad:
     """The time in which the event loop is not waiting for work.
 
-    Unlike CPU time, it includes the loop's waits for a CPU, for the GIL and for a brief fsync.
+    Unlike CPU time, it includes the loop's waits for a CPU and for the GIL.
     """
 
     def __init__(self, senders: Agenda, lateness: Lateness) -> None:
@@ -66,19 +47,14 @@ class LoopLoad:
             single_metric("late_seconds", late, self.lateness.total_s, counts=True),
         ]
 
-    async def run(self) -> None:
-        """Take a sample every second until cancelled. This needs a real clock."""
-        waits = _Waits(trio.lowlevel.current_clock().current_time)
-        began_s = trio.current_time()
-        trio.lowlevel.add_instrument(waits)
-        try:
-            while True:
-                await trio.sleep(_SAMPLE_S)
-                elapsed_s = trio.current_time() - began_s
-                self._samples.append((elapsed_s, elapsed_s - waits.total_s))
-                await self._time_a_turn()
-        finally:
-            trio.lowlevel.remove_instrument(waits)
+    async def run(self, driver: Driver) -> None:
+        """Take a sample every second until cancelled."""
+        began_s, idle_s = trio.current_time(), driver.idle_s
+        while True:
+            await wait_until(next_tick_s(_SAMPLE_S))
+            elapsed_s = trio.current_time() - began_s
+            self._samples.append((elapsed_s, elapsed_s - (driver.idle_s - idle_s)))
+            await self._time_a_turn()
 
     async def _time_a_turn(self) -> None:
         """Queue up with the deliveries, which can be late although their events fired in time."""

@@ -14,8 +14,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
 
-import trio
-
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.partition import Partition, max_batch_bytes
 from chronosdb.node.partition.partition_id import PartitionId
@@ -35,6 +33,7 @@ from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import CorruptRecord, KeyValue, Log, LogOptions, OutOfRange
 
 logger = logging.getLogger(__name__)
@@ -77,7 +76,7 @@ class OpenPartition:
     retention: RetentionLimits = KEEP_FOREVER
     timer_memory: TimerMemory | None = None
     #: Held for every change to the log, in any role.
-    log_lock: trio.Lock = field(default_factory=trio.Lock)
+    log_lock: LogLock = field(default_factory=LogLock)
 
     @property
     def store(self) -> KeyValue:

@@ -51,6 +51,7 @@ from chronosdb.node.partition.writing.transactions import (
     Transaction,
 )
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
 from chronosdb.wal import Log, LogOptions
@@ -87,7 +88,7 @@ class Partition:
         *,
         loop: CommitLoop,
         log: Log,
-        log_lock: trio.Lock,
+        log_lock: LogLock,
         max_batch_bytes: int,
         state: PartitionState,
         reads: ReadResources,

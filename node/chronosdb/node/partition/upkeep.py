@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-import trio
-
 from chronosdb.node.partition.erasing.remover import Remover
 from chronosdb.node.partition.index.indexer import Indexer
 from chronosdb.node.partition.reading.key_search import KeyIndexer
@@ -14,6 +12,7 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.locks import LogLock
 
 
 def upkeep(
@@ -23,7 +22,7 @@ def upkeep(
     options: CommitOptions,
     loop: CommitLoop,
     *,
-    lock: trio.Lock,
+    lock: LogLock,
     save: Callable[[], Awaitable[None]],
     name: str,
 ) -> Indexer:

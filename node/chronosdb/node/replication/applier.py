@@ -32,19 +32,16 @@ class Applier:
         self._state = opened.state
         #: Invariant: the records are consecutive, and the last one ends the log.
         self._recent: deque[Record] = deque()
-        self._nbytes = 0
 
     def written(self, records: Sequence[Record]) -> None:
         """Cache records just appended to the log, so that applying them needs no disk read."""
         self._recent.extend(records)
-        self._nbytes += sum(record.nbytes for record in records)
-        while self._nbytes > _KEPT_BYTES:
-            self._nbytes -= self._recent.popleft().nbytes
+        while self._recent and self._log.end_lsn - self._recent[0].lsn > _KEPT_BYTES:
+            self._recent.popleft()
 
     def forget(self) -> None:
         """Clear the cache of records not yet applied, because the log was truncated."""
         self._recent.clear()
-        self._nbytes = 0
 
     async def apply_up_to(
         self, lsn: int, pause: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint
@@ -58,26 +55,24 @@ class Applier:
         """
         state = self._state
         while state.applied_lsn < lsn:
-            for record in await self._next(lsn):
-                state.apply(record)
-            state.timers.place()
+            if not self.apply_cached(lsn):
+                read = await self._threads.run(_read_batch, self._log, state.applied_lsn, lsn)
+                for record in read:
+                    state.apply(record)
+                state.timers.place()
             await pause()
 
-    async def _next(self, lsn: int) -> Sequence[Record]:
-        applied = self._state.applied_lsn
-        while self._recent and self._recent[0].lsn < applied:
-            self._nbytes -= self._recent.popleft().nbytes
-        if not self._recent or self._recent[0].lsn > applied:
-            return await self._threads.run(_read_batch, self._log, applied, lsn)
-        records: list[Record] = []
-        nbytes = 0
-        while self._recent and len(records) < _STEP_RECORDS and nbytes < _STEP_BYTES:
-            if self._recent[0].next_lsn > lsn:
-                break
-            records.append(self._recent.popleft())
-            nbytes += records[-1].nbytes
-        self._nbytes -= nbytes
-        return records
+    def apply_cached(self, lsn: int) -> bool:
+        """Apply one batch of the cached records below `lsn`, and return whether there were any."""
+        state, recent, count = self._state, self._recent, 0
+        stop_lsn = min(lsn, state.applied_lsn + _STEP_BYTES)
+        while recent and recent[0].lsn < state.applied_lsn:
+            recent.popleft()
+        while recent and recent[0].lsn == state.applied_lsn < stop_lsn and count < _STEP_RECORDS:
+            state.apply(recent.popleft())
+            count += 1
+        state.timers.place()
+        return count > 0
 
 
 def _read_batch(log: Log, start_lsn: int, stop_lsn: int) -> list[Record]:

@@ -1,4 +1,4 @@
-"""The follower role: stores the leader's records, and applies the committed ones a little later.
+"""The follower role: stores the leader's records, and applies the committed ones.
 
 A leader starts with a `begin` request to find the common prefix of the two logs. Its first append
 truncates the follower's log to that prefix. Each `begin` opens a new *session*, so delayed appends
@@ -32,6 +32,7 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import BadCopy, CorruptRecord, DiskFull, Log, LogCorrupt, Point, Record
 
@@ -40,9 +41,7 @@ logger = logging.getLogger(__name__)
 _SESSION_BITS: Final = 62
 #: Delay before a corrupt record is read again.
 _CORRUPTION_RETRY_S: Final = 1.0
-#: Committed records are applied in bulk: after this long, or when this many bytes wait.
-_APPLY_MS: Final = 500
-_APPLY_TICK_MS: Final = 20
+#: Up to this many committed bytes are applied in a turn of the commit loop, and more by the task.
 _APPLY_BYTES: Final = 64 * 1024
 
 
@@ -64,7 +63,7 @@ class Follower:
         opened: OpenReplica,
         *,
         name: str,
-        lock: trio.Lock,
+        lock: LogLock,
         high_watermark: int,
         watermarks: LogWatermarks,
     ) -> None:
@@ -106,7 +105,7 @@ class Follower:
             counters=plan.counters.disk,
             name=name,
         )
-        self.reads = FollowerReads(plan, opened, lock, self._apply_now)
+        self.reads = FollowerReads(plan, opened, lock)
         #: The current session id; 0 rejects all appends.
         self._session = 0
         #: Pieces of a record that is too large for one append.
@@ -119,8 +118,7 @@ class Follower:
         self._leader_start_lsn = 0
         #: The live state of the segments below this LSN has been rewritten later in this log.
         self._rewritten_below_lsn = 0
-        #: Whether a call of `_apply_now` is scheduled.
-        self._is_apply_due = False
+        self._is_task_idle = False
         self._wake = Signal()
         self._wake.set()
         #: Set when the log must be emptied and restarted at this point.
@@ -154,7 +152,12 @@ class Follower:
     async def _apply(self) -> None:
         """Apply records as they are committed. Raises CorruptRecord."""
         while True:
-            await self._wake.wait()
+            self._is_task_idle = True
+            try:
+                await self._wake.wait()
+            finally:
+                self._is_task_idle = False
+            await self._keep_pace()
             # Safe to cancel: the next role resumes at the applied LSN.
             await self._applier.apply_up_to(self.high_watermark, self._keep_pace)
             self.reads.applied()
@@ -175,7 +178,7 @@ class Follower:
         return first_corrupt_lsn(corruption) < self._leader_start_lsn
 
     async def finish(self) -> None:
-        """Apply the records that were only waiting for others, and write a checkpoint."""
+        """Apply the last committed records if they are few, and write a checkpoint."""
         if self.high_watermark - self._opened.state.applied_lsn <= _APPLY_BYTES:
             with suppress(CorruptRecord):
                 await self._applier.apply_up_to(self.high_watermark)
@@ -220,7 +223,8 @@ class Follower:
             return False
 
         def stored() -> None:
-            self._note_written(records or ())
+            if records:
+                self._note_written(records)
             self._adopt_watermarks(item)
             done(AppendResult(Status.OK, item.epoch, log.end_lsn))
 
@@ -228,8 +232,10 @@ class Follower:
         if not raw:
             stored()
             return True
-        with suppress(BadCopy):  # `append` reports it.
+        try:
             records = self._writer.stage_copy(raw, min(item.high_watermark, item.lsn), stored)
+        except BadCopy:  # `append` reports it.
+            return False
         return records is not None
 
     async def append(self, item: AppendItem) -> AppendResult:
@@ -353,7 +359,10 @@ class Follower:
     def _adopt_watermarks(self, item: AppendItem) -> None:
         """Adopt the leader's high watermark and log start."""
         committed = min(item.high_watermark, self._opened.log.end_lsn)
-        if self._has_all(item):
+        is_news = not self.has_caught_up or not (
+            item.start_lsn == self._leader_start_lsn == self._rewritten_below_lsn
+        )
+        if is_news and self._has_all(item):
             self.has_caught_up = True
             if item.start_lsn > self._rewritten_below_lsn:
                 self._wake.set()
@@ -362,15 +371,23 @@ class Follower:
             self._leader_start_lsn = self._rewritten_below_lsn = item.start_lsn
         if committed > self.high_watermark:
             self.high_watermark = committed
-            if self.reads.is_waiting or committed - self._opened.state.applied_lsn > _APPLY_BYTES:
+            if committed - self._opened.state.applied_lsn > _APPLY_BYTES:
                 self._wake.set()
-            elif not self._is_apply_due:
-                self._is_apply_due = True
-                self._plan.loop.senders.after(_APPLY_MS, self._apply_now, _APPLY_TICK_MS)
+            else:
+                self._plan.loop.senders.soon(self._apply_now)
 
     def _apply_now(self) -> None:
-        self._is_apply_due = False
-        self._wake.set()
+        """Apply the committed records here if they are few, and leave all else to the task."""
+        if self._is_task_idle and not self._checkpointer.is_lagging:
+            with suppress(CorruptRecord):  # The task finds it too.
+                self._applier.apply_cached(self.high_watermark)
+            self.reads.applied()
+            self._checkpointer.changed()
+        if (
+            self._opened.state.applied_lsn < self.high_watermark
+            or self._opened.log.start_lsn < self._leader_start_lsn
+        ):
+            self._wake.set()
 
     def _has_all(self, item: AppendItem) -> bool:
         """Return whether this follower is certain to hold every committed record.

@@ -41,10 +41,8 @@ class LeaderEpoch(Protocol):
     log: Log
     epochs: EpochHistory
 
-    @property
-    def high_watermark(self) -> int:
-        """The LSN below which all records are committed."""
-        ...
+    #: The LSN below which all records are committed. It never falls.
+    high_watermark: int
 
     def counts(self, node: str) -> bool:
         """Return whether a follower counts towards the commit quorum, by being in the ISR."""
@@ -86,8 +84,9 @@ class FollowerProgress:
         self.is_spare = False
         #: The time of the sender's next check; None: only when woken.
         self.due_s: float | None = None
-        #: None: a `begin` request is needed.
-        self._session: int | None = None
+        #: Whether a replication session must be started before records can be sent.
+        self.must_begin = True
+        self._session = 0
         self._next_lsn = 0
         self._reset: PlainPoint | None = None
         self._forked_lsn: int | None = None
@@ -110,12 +109,7 @@ class FollowerProgress:
     @property
     def streams(self) -> bool:
         """Whether the follower is in a replication session and ready to receive records."""
-        return self._session is not None and self._reset is None
-
-    @property
-    def must_begin(self) -> bool:
-        """Whether a replication session must be started before records can be sent."""
-        return self._session is None
+        return not self.must_begin and self._reset is None
 
     @property
     def end_lsn(self) -> int:
@@ -135,7 +129,7 @@ class FollowerProgress:
     @property
     def has_updates(self) -> bool:
         """Whether there is anything to send, even if only a new high watermark."""
-        return self._session is None or self.backlog > 0 or self.is_behind
+        return self.must_begin or self._next_lsn < self._leader.log.end_lsn or self.is_behind
 
     @property
     def is_behind(self) -> bool:
@@ -175,14 +169,15 @@ class FollowerProgress:
             lsn = start.lsn
             self._reset = PlainPoint(start.lsn, start.offset, start.position, start.ts_ms)
         self._leader.begun(self.node, lsn)
-        self._session, self._next_lsn = response.session, lsn
+        self.must_begin, self._session, self._next_lsn = False, response.session, lsn
         self._rest = b""
         self._sent_watermark = -1
 
     @property
     def must_read_ahead(self) -> bool:
         """Whether the next records may be on disk only, so that a thread must `load` them."""
-        return self._reset is None and not self._rest and self.backlog > _HOT_BYTES
+        is_far = self._leader.log.end_lsn - self._next_lsn > _HOT_BYTES
+        return is_far and self._reset is None and not self._rest
 
     def load(self, max_bytes: int) -> None:
         """Read the records of the next append from the log, unless that was done already.
@@ -192,12 +187,13 @@ class FollowerProgress:
             OutOfRange, LogClosed: the segment was just deleted, or the epoch ended.
             OutOfFiles: the process has no free file descriptor.
         """
-        if not self._rest and self._reset is None and self.backlog > 0:
-            self._rest = self._leader.log.raw(self._next_lsn, max_bytes)
+        log = self._leader.log
+        if not self._rest and self._reset is None and self._next_lsn < log.end_lsn:
+            self._rest = log.raw(self._next_lsn, max_bytes)
 
     def append_item(self) -> AppendItem:
         """Build the follower's next append, with the records that `load` has read."""
-        assert self._session is not None
+        assert not self.must_begin
         raw = self._rest
         piece, self._rest = raw[: self._piece_bytes], raw[self._piece_bytes :]
         identity, leader = self._leader.identity, self._leader
@@ -235,7 +231,7 @@ class FollowerProgress:
 
     def failed(self) -> None:
         """End the replication session after a failure: the follower's log end is now unknown."""
-        self._session = None
+        self.must_begin = True
         self._rest = b""
 
     def pause_s(self) -> float:

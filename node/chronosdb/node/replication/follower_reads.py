@@ -6,7 +6,6 @@ and the follower waits until it has applied that much, as with Raft's read index
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cached_property
 from typing import Final
 
@@ -15,6 +14,7 @@ import trio
 from chronosdb.node.partition.history import FixedEnd, History
 from chronosdb.node.partition.opening import OpenPartition, OpenReplica
 from chronosdb.node.partition.reading.fetcher import Fetcher
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import Log
 from chronosdb.wire.errors import Overloaded
 from chronosdb.wire.messages.replay import CommittedRange
@@ -30,10 +30,8 @@ class FollowerReads:
         self,
         plan: OpenPartition,
         opened: OpenReplica,
-        log_lock: trio.Lock,
-        apply_now: Callable[[], None],
+        log_lock: LogLock,
     ) -> None:
-        self._apply_now = apply_now
         self.identity = plan.identity
         self._plan = plan
         self._opened = opened
@@ -42,18 +40,14 @@ class FollowerReads:
         self._waiting = trio.lowlevel.ParkingLot()
 
     @property
-    def is_waiting(self) -> bool:
-        """Whether a reader waits for the follower to apply more records."""
-        return bool(self._waiting)
-
-    @property
     def log_bytes(self) -> int:
         """The size of the replica's log, in bytes."""
         return self._opened.log.end_lsn - self._opened.log.start_lsn
 
     def applied(self) -> None:
         """Wake the waiting readers, because the follower has applied more records."""
-        self._waiting.unpark_all()
+        if self._waiting:
+            self._waiting.unpark_all()
 
     async def history(self, leader: CommittedRange) -> History:
         """Wait until the leader's committed records are applied here; return read access to them.
@@ -63,8 +57,6 @@ class FollowerReads:
             WalError: the log is closed or corrupt.
         """
         log, state = self._opened.log, self._opened.state
-        if state.applied_lsn < leader.end_lsn:
-            self._apply_now()
         with trio.move_on_after(_CATCH_UP_S):
             while state.applied_lsn < leader.end_lsn:
                 await self._waiting.park()

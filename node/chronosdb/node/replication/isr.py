@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable
-from math import inf
 from typing import Final
 
 import trio
@@ -71,7 +70,7 @@ class IsrTracker:
     @property
     def isrs(self) -> list[tuple[str, ...]]:
         """The current ISR, and the proposed one if its outcome is unknown."""
-        return [self.assignment.isr, *([self._proposed] if self._proposed else [])]
+        return [self.assignment.isr, self._proposed] if self._proposed else [self.assignment.isr]
 
     @property
     def is_changing(self) -> bool:
@@ -127,10 +126,13 @@ class IsrTracker:
             self._agenda.after(_REVIEW_S * 1000, self._review, _REVIEW_TICK_MS)
 
     def _review(self) -> None:
-        """Wake the task unless the followers have caught up, as they usually have."""
+        """Wake the task only if the ISR must change. Usually the followers keep up."""
         self._is_idle = self._is_steady()
-        if not self._is_idle:
+        if self._is_idle:
+            return
+        if self._proposed or self._wanted() != self.assignment.isr:
             self._changed.set()
+        self._agenda.after(_REVIEW_S * 1000, self._review, _REVIEW_TICK_MS)
 
     def was_caught_up(self, node: str, at_s: float | None) -> None:
         """Record that a replica had all the leader's records at time `at_s` (None means now)."""
@@ -146,13 +148,16 @@ class IsrTracker:
 
     async def run(self) -> None:
         """Propose ISR changes, until cancelled."""
-        while True:
-            self._is_idle = self._is_steady()
-            with trio.move_on_after(inf if self._is_idle else _REVIEW_S):
+        try:
+            while True:
+                self._agenda.after(_REVIEW_S * 1000, self._review, _REVIEW_TICK_MS)
                 await self._changed.wait()
-            wanted = self._proposed or self._wanted()
-            if wanted != self.assignment.isr:
-                await self._try(wanted)
+                wanted = self._proposed or self._wanted()
+                if wanted != self.assignment.isr:
+                    await self._try(wanted)
+        finally:
+            self._is_idle = False
+            self._agenda.cancel(self._review)
 
     def _is_steady(self) -> bool:
         """Return whether every replica is in sync and caught up, with no change pending."""

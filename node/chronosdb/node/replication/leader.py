@@ -92,7 +92,8 @@ class Leadership(Replication, LeaderEpoch):
         self._opened = opened
         self._isr = in_sync
         self._name = name
-        self._high_watermark = high_watermark
+        self.high_watermark = high_watermark
+        self._now_s = plan.env.clock.now_s
         #: Awaited before serving. By then this log defines the committed history, even after an
         #: unclean election.
         self._on_committed = on_committed
@@ -100,6 +101,7 @@ class Leadership(Replication, LeaderEpoch):
         self._epoch_end_lsn: int | None = None
         in_sync.on_changed = self._reassigned
         self._followers: dict[str, FollowerProgress] = {}
+        self._senders: dict[str, Sender] = {}
         #: The followers of an ISR of three, the one that commits usually wait for first.
         self._preference: tuple[str, str] | None = None
         #: The assignment version for which the followers were set up.
@@ -114,12 +116,6 @@ class Leadership(Replication, LeaderEpoch):
         self._transfer_prepared = Signal()
         #: Cancels the initial apply, which can take minutes, if the leader is deposed.
         self._applying = trio.CancelScope()
-
-    @property
-    @override
-    def high_watermark(self) -> int:
-        """The LSN below which all records are committed. Invariant: never falls."""
-        return self._high_watermark
 
     @property
     def partition(self) -> Partition | None:
@@ -147,7 +143,7 @@ class Leadership(Replication, LeaderEpoch):
                     await self._serve()
             finally:
                 for node, follower in self._followers.items():
-                    self._context.sender(node).remove(follower)
+                    self._senders[node].remove(follower)
             await self._change_log(self.log.close)
             nursery.cancel_scope.cancel()
 
@@ -253,7 +249,7 @@ class Leadership(Replication, LeaderEpoch):
         self.appended(by_all=True)
         await self._change_log(self.log.sync)
         self.synced()
-        while self._high_watermark < self._epoch_end_lsn:
+        while self.high_watermark < self._epoch_end_lsn:
             self._check()
             await self._moved.wait()
         await self._on_committed()
@@ -293,11 +289,11 @@ class Leadership(Replication, LeaderEpoch):
 
     @override
     def appended(self, *, by_all: bool) -> None:
-        now_s, spare = trio.current_time(), None if by_all else self._spare()
+        now_s, spare = self._now_s(), None if by_all else self._spare()
         for node, follower in self._followers.items():
             self._isr.grew(node, now_s)
             follower.is_spare = node == spare
-            sender = self._context.sender(node)
+            sender = self._senders[node]
             (sender.trail if follower.is_spare else sender.wake)(follower)
 
     def _spare(self) -> str | None:
@@ -310,10 +306,9 @@ class Leadership(Replication, LeaderEpoch):
         if self._preference is None or self._isr.is_changing:
             return None
         first, second = self._preference
-        sender = self._context.sender
-        if sender(first).response_s > _SLOWER * sender(second).response_s:
+        if self._senders[first].response_s > _SLOWER * self._senders[second].response_s:
             first, second = second, first
-        is_ready = self._followers[first].streams and self._isr.has(first, self._high_watermark)
+        is_ready = self._followers[first].streams and self._isr.has(first, self.high_watermark)
         return second if is_ready else None
 
     @override
@@ -326,7 +321,7 @@ class Leadership(Replication, LeaderEpoch):
     @override
     def trimmed(self) -> None:
         for node, follower in self._followers.items():
-            self._context.sender(node).linger(follower)
+            self._senders[node].linger(follower)
 
     @property
     @override
@@ -358,7 +353,7 @@ class Leadership(Replication, LeaderEpoch):
         caught_up = lsn >= self.log.end_lsn
         self._isr.reached(node, lsn)
         self._isr.was_caught_up(node, None if caught_up else sent_s if lsn >= sent_lsn else 0.0)
-        if lsn > self._high_watermark:
+        if lsn > self.high_watermark:
             self.count()
         else:
             self._move()
@@ -376,10 +371,10 @@ class Leadership(Replication, LeaderEpoch):
         lsn = quorum.watermark(self._isr.isrs, self._isr.synced, self._context.me)
         # Records of earlier epochs commit only together with one of this epoch. Until then, a log
         # that ends in a newer epoch than theirs could still win an election.
-        if lsn >= self._epoch_end_lsn and lsn > self._high_watermark:
-            self._high_watermark = self._isr.high_watermark = lsn
+        if lsn >= self._epoch_end_lsn and lsn > self.high_watermark:
+            self.high_watermark = self._isr.high_watermark = lsn
             for node, follower in self._followers.items():
-                self._context.sender(node).linger(follower)
+                self._senders[node].linger(follower)
         self._move()
 
     def _move(self) -> None:
@@ -399,7 +394,7 @@ class Leadership(Replication, LeaderEpoch):
         stay = wanted if one.version == self._followers_version else one.isr
         self._followers_version = one.version
         for node in [node for node in self._followers if node not in stay]:
-            self._context.sender(node).remove(self._followers.pop(node))
+            self._senders[node].remove(self._followers.pop(node))
             self._isr.gone(node)
         if self._epoch_end_lsn is None or self._error is not None:
             return
@@ -407,7 +402,8 @@ class Leadership(Replication, LeaderEpoch):
             if node not in self._followers:
                 self._followers[node] = FollowerProgress(self, node, self._context.piece_bytes)
                 self._isr.grew(node, trio.current_time())
-                self._context.sender(node).add(self._followers[node])
+                self._senders[node] = self._context.sender(node)
+                self._senders[node].add(self._followers[node])
         others = [n for n in one.replicas if n in one.isr and n in self._followers]
         if len(others) == len(one.isr) - 1 == 2:
             self._preference = others[0], others[1]

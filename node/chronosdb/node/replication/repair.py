@@ -34,6 +34,7 @@ from chronosdb.node.replication.messages import (
     encode,
 )
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import (
     BadCopy,
     CorruptRecord,
@@ -85,7 +86,7 @@ class Repairer:
         mine: Extent,
         *,
         lsn: int,
-        lock: trio.Lock,
+        lock: LogLock,
     ) -> bool:
         """Repair the record at `lsn`, and return whether it is intact now.
 
@@ -129,7 +130,7 @@ class Repairer:
         return False
 
     async def _repair(
-        self, log: Log, lsn: int, fetch: Callable[[int, int], Awaitable[bytes]], lock: trio.Lock
+        self, log: Log, lsn: int, fetch: Callable[[int, int], Awaitable[bytes]], lock: LogLock
     ) -> list[bytes] | None:
         """Overwrite the corrupt record at `lsn`, and damaged neighbours, with a peer's copies.
 
@@ -262,7 +263,7 @@ async def repair_closed(
     plan: OpenPartition,
     replicas: Sequence[str],
     corruption: LogCorrupt | CorruptRecord,
-    lock: trio.Lock,
+    lock: LogLock,
 ) -> bool:
     """Try to repair the first corrupt record of a closed log, and return whether it worked.
 

@@ -46,6 +46,7 @@ from chronosdb.node.replication.repair import (
 )
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import CorruptRecord, DiskFull, Log, LogCorrupt, Point, UnreadableTail
 
 #: Interval between checks of a full disk.
@@ -85,7 +86,7 @@ class ReplicaContext:
             agenda=self.agenda,
         )
 
-    async def wait_for_space(self, log: Log, lock: trio.Lock, refuse: Callable[[], None]) -> None:
+    async def wait_for_space(self, log: Log, lock: LogLock, refuse: Callable[[], None]) -> None:
         """Wait until the disk has space for a new leader's first record.
 
         While waiting, periodically call the `refuse` callback to decline leadership.
@@ -267,7 +268,7 @@ class Replica:
         return self._open
 
     @property
-    def log_lock(self) -> trio.Lock:
+    def log_lock(self) -> LogLock:
         """The lock that is held for every change to the log."""
         return self._lock
 
@@ -317,7 +318,7 @@ class Replica:
         follower = self._follower
         return (
             follower is not None
-            and not (self._lock.locked() or item.regressed or item.epoch < self.floor)
+            and not (self._lock.is_held or item.regressed or item.epoch < self.floor)
             and self._context.fences.trust(self._key) is Trust.WITNESS
             and follower.append_now(item, done)
         )

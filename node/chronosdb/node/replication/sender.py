@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
+from operator import attrgetter
 from typing import Final, TypeVar
 
 import trio
@@ -54,6 +55,7 @@ _TRAIL_BYTES: Final = 32 * 1024
 _WEIGHT: Final = 1 / 16
 #: The interval between checks of a send buffer that other traffic has filled.
 _BLOCKED_MS: Final = 10
+_must_read_ahead: Final = attrgetter("must_read_ahead")
 _UNREADABLE: Final = (CorruptRecord, LogClosed, OutOfFiles, OutOfRange)
 
 
@@ -73,6 +75,7 @@ class Sender:
     ) -> None:
         self._threads = threads
         self._agenda = agenda
+        self._now_s = trio.lowlevel.current_clock().current_time
         #: Runs the reads for followers that are far behind.
         self._nursery = nursery
         self._node = node
@@ -94,6 +97,8 @@ class Sender:
         self._numbers = count()
         #: The deadlines of the requests in flight, by their numbers.
         self._in_flight: dict[int, float] = {}
+        #: Whether those will be checked within `_CALL_S`.
+        self._is_check_due = False
         self._reading = 0
         #: Replicas outside the ISR are throttled until this time.
         self._free_s = 0.0
@@ -110,7 +115,8 @@ class Sender:
 
     def wake(self, follower: FollowerProgress) -> None:
         """Schedule a send to a follower, unless it is busy or backing off."""
-        if not follower.busy and not _is_backing_off(follower):
+        is_backing_off = follower.must_begin and follower.due_s is not None
+        if not (follower.busy or is_backing_off):
             self._ready[follower] = None
             self._agenda.soon(self._send)
 
@@ -149,7 +155,7 @@ class Sender:
             self.wake(follower)
 
     def _schedule(self, follower: FollowerProgress, delay_s: float) -> None:
-        due_s = trio.current_time() + delay_s
+        due_s = self._now_s() + delay_s
         if follower.due_s is None or due_s < follower.due_s:
             follower.due_s = due_s
             heappush(self._later, (due_s, next(self._numbers), follower))
@@ -157,7 +163,7 @@ class Sender:
 
     def _check_deadlines(self) -> None:
         """Wake the followers whose delay is over, and give up on overdue requests."""
-        now_s = trio.current_time()
+        now_s = self._now_s()
         while self._later and self._later[0][0] <= now_s:
             due_s, _, follower = heappop(self._later)
             if follower.due_s == due_s:
@@ -166,7 +172,8 @@ class Sender:
         for number in [n for n, until_s in self._in_flight.items() if until_s <= now_s]:
             self._calls.abandon(number)
         if times := [*self._in_flight.values(), *(entry[0] for entry in self._later[:1])]:
-            self._agenda.after((min(times) - now_s) * 1000, self._check_deadlines)
+            self._agenda.after(min(min(times) - now_s, _CALL_S) * 1000, self._check_deadlines)
+        self._is_check_due = bool(times)
 
     def _send(self) -> None:
         """Send requests for the ready followers, as far as the limits allow."""
@@ -180,7 +187,7 @@ class Sender:
             if followers[0].must_begin:
                 request = BeginRequest([follower.begin_item() for follower in followers])
                 self._request("begin", request, BeginResponse, partial(self._begun, followers))
-            elif any(follower.must_read_ahead for follower in followers):
+            elif any(map(_must_read_ahead, followers)):
                 self._reading += 1
                 self._nursery.start_soon(self._read_and_append, followers)
             else:
@@ -251,7 +258,7 @@ class Sender:
                     continue
             self._release([follower])
         if rows:
-            done = partial(self._appended, rows, trio.current_time())
+            done = partial(self._appended, rows, self._now_s())
             self._request("append", AppendRequest([row[1] for row in rows]), AppendResponse, done)
 
     def _appended(
@@ -265,7 +272,7 @@ class Sender:
             for follower in followers:
                 follower.failed()
         else:
-            self.response_s += (trio.current_time() - sent_s - self.response_s) * _WEIGHT
+            self.response_s += (self._now_s() - sent_s - self.response_s) * _WEIGHT
             for (follower, item, sent_lsn), response in zip(rows, appended.answers, strict=True):
                 if not follower.over:
                     follower.appended(item, response, sent_lsn, sent_s)
@@ -300,15 +307,17 @@ class Sender:
                 )
             if self._ready:
                 self._agenda.soon(self._send)
-            self._agenda.run_after(partial(done, response))
+            done(response)
 
         body = encode(request)
         if (number := self._calls.call(self._node, method, body, answered)) is None:
             done(None)
             return
         timeout_s = _CALL_S + _CALLS_MAX * len(body) / _SLOW_BYTES_PER_S
-        self._in_flight[number] = trio.current_time() + timeout_s
-        self._agenda.after(timeout_s * 1000, self._check_deadlines)
+        self._in_flight[number] = self._now_s() + timeout_s
+        if not self._is_check_due:
+            self._is_check_due = True
+            self._agenda.after(_CALL_S * 1000, self._check_deadlines)
 
     def _release(self, followers: Sequence[FollowerProgress]) -> None:
         """Mark followers idle after a request, and schedule another for those that need one."""
@@ -327,17 +336,12 @@ class Sender:
         """Charge the bytes sent to replicas outside the ISR against the catch-up rate limit."""
         if not any(follower.counts for follower in followers):
             rate = self._options.catch_up_bytes_per_s
-            self._free_s = max(self._free_s, trio.current_time()) + nbytes / rate
+            self._free_s = max(self._free_s, self._now_s()) + nbytes / rate
 
     def _must_wait(self, follower: FollowerProgress) -> bool:
         """Return whether a follower is throttled, and if so schedule its next check."""
-        wait_s = self._free_s - trio.current_time()
+        wait_s = self._free_s - self._now_s()
         if wait_s <= 0 or follower.must_begin or follower.counts:
             return False
         self._schedule(follower, wait_s)
         return True
-
-
-def _is_backing_off(follower: FollowerProgress) -> bool:
-    """Return whether a follower is waiting out the retry delay after a failed request."""
-    return follower.due_s is not None and follower.must_begin

@@ -10,13 +10,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
-from math import inf
+from math import inf, isfinite
 from typing import Final
 
 import trio
 
-from chronosdb.node.runtime.alarm import Alarm
+from chronosdb.node.runtime.driver import Turn, current_driver
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 
 _CHECK_EVERY_S: Final = 0.5
 _STEP_NS: Final = 5_000_000
@@ -33,27 +34,19 @@ class Clock:
     Production uses `time.time_ns`; simulations use trio's clock plus drift and steps.
     """
 
-    def __init__(
-        self, wall_ns: Callable[[], int] = time.time_ns, alarm: Alarm | None = None
-    ) -> None:
+    def __init__(self, wall_ns: Callable[[], int] = time.time_ns) -> None:
         self._wall_ns = wall_ns
-        #: None under virtual time.
-        self._alarm = alarm
+        self._driver = current_driver()
+        #: Returns what `trio.current_time` does, at a fraction of its cost under a driver.
+        self.now_s = self._driver.current_time if self._driver else trio.current_time
         #: Each timed waiter's signal, with the wall time at which `watch` must wake it.
         self._waiting: dict[Signal, float] = {}
-        #: The waiters that the alarm must wake, each with its deadline on trio's clock.
-        self._alarmed: dict[Signal, float] = {}
-        #: The number of clock steps that `watch` has seen.
-        self.steps = 0
+        #: Called when `watch` has seen the clock step.
+        self.on_step: list[Callable[[], None]] = []
         #: Whether `watch` is running.
         self._watched = False
         #: Wall time minus monotonic time when `watch` began.
         self._first_offset_ns: int | None = None
-
-    @property
-    def is_real(self) -> bool:
-        """Whether time passes while the node works, which it does not under virtual time."""
-        return self._alarm is not None
 
     def now_ms(self) -> int:
         """Return the Unix time in milliseconds, rounded down so that no event fires early."""
@@ -72,7 +65,7 @@ class Clock:
 
     def monotonic_ms(self) -> int:
         """Return milliseconds on the monotonic clock, which clock steps do not affect."""
-        return int(trio.current_time() * 1000)
+        return int(self.now_s() * 1000)
 
     async def wait(self, signal: Signal, until_ms: int | None) -> None:
         """Wait until `signal` is set or the wall clock reaches `until_ms`.
@@ -91,16 +84,24 @@ class Clock:
         try:
             if not is_soon:
                 await signal.wait()
-            elif self._alarm is not None and self._alarm.is_running:
-                self._alarmed[signal] = deadline_s = trio.current_time() + left_s
-                self._alarm.ring_at(deadline_s)
-                await signal.wait()
             else:
                 with trio.move_on_after(left_s):
                     await signal.wait()
         finally:
             del self._waiting[signal]
-            self._alarmed.pop(signal, None)
+
+    async def drive(self, turn: Turn, wake: Signal) -> None:
+        """Call `turn` when `wake` is set and at the time that it returns, until cancelled.
+
+        A driver calls it after anything has happened, so `wake` then just stays raised.
+        """
+        if self._driver is not None:
+            await self._driver.drive(turn, self._wall_ns)
+        while True:
+            wake.raised = True
+            due_ms = turn()
+            wake.raised = due_ms == -inf
+            await self.wait(wake, int(due_ms) if isfinite(due_ms) else None)
 
     async def wait_for_chore(self, signal: Signal, interval_ms: int) -> None:
         """Wait like `wait` between the rounds of periodic work, whose exact times do not matter."""
@@ -111,31 +112,16 @@ class Clock:
 
         If the system clock jumps, wake all waiting tasks so that they recheck the time.
         """
-        async with trio.open_nursery() as nursery:
-            if self._alarm is not None:
-                nursery.start_soon(self._alarm.run, self._ring)
-            await self._poll()
-
-    def _ring(self, now_s: float) -> float:
-        """Wake the waiters whose deadline has come, and return the next deadline."""
-        next_s = inf
-        for signal, deadline_s in self._alarmed.items():
-            if deadline_s <= now_s:
-                signal.set()
-            else:
-                next_s = min(next_s, deadline_s)
-        return next_s
-
-    async def _poll(self) -> None:
         offset = self._first_offset_ns = self._offset_ns()
         self._watched = True
         try:
             while True:
-                await trio.sleep(_CHECK_EVERY_S)
+                await wait_until(next_tick_s(_CHECK_EVERY_S))
                 now_ms: float = self.now_ms()
                 if abs(self._offset_ns() - offset) > _STEP_NS:
                     offset = self._offset_ns()
-                    self.steps += 1
+                    for stepped in self.on_step:
+                        stepped()
                     now_ms = inf
                 for signal in [s for s, from_ms in self._waiting.items() if from_ms <= now_ms]:
                     signal.set()

@@ -24,6 +24,8 @@ STALL_S: Final = 5.0
 #: Finished fsyncs describe the disk for this long.
 _FRESH_S: Final = 1.0
 _SAMPLES: Final = 3
+#: The asynchronous fsync's number among the calls under way.
+_ASYNC: Final = -1
 
 
 @final
@@ -63,6 +65,14 @@ class DiskWatch:
             self._syncs.append((began_s, self.now_s()))
         finally:
             del self._began_s[number]
+
+    def begin_sync(self, began_s: float) -> None:
+        """Note that the one asynchronous fsync has begun."""
+        self._began_s[_ASYNC] = began_s
+
+    def end_sync(self, ended_s: float) -> None:
+        """Note that the asynchronous fsync has ended."""
+        self._syncs.append((self._began_s.pop(_ASYNC), ended_s))
 
     def waiting_s(self) -> float:
         """Return the age of the oldest write that has not returned, or 0."""
@@ -129,7 +139,7 @@ class _WatchedFile:
     def __init__(self, file: File, watch: DiskWatch) -> None:
         self._file = file
         self._watch = watch
-        self.is_scarce = file.is_scarce
+        self.is_scarce, self.fd = file.is_scarce, file.fd
         self.size, self.close = file.size, file.close
 
     def pread(self, n: int, pos: int) -> bytes:

@@ -21,7 +21,7 @@ import trio
 from typing_extensions import override
 
 from chronosdb import wal
-from chronosdb.node.runtime.alarm import Alarm
+from chronosdb.node.runtime.async_fsync import OnSynced
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
 from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
@@ -29,6 +29,7 @@ from chronosdb.node.runtime.threads import WorkerThreads
 from chronosdb.node.runtime.watched_views import WatchedViews
 from chronosdb.raft import LATEST_LEVEL
 from chronosdb.wal import Disk, KeyValue
+from chronosdb.wal.disk import File
 
 logger = logging.getLogger(__name__)
 
@@ -52,8 +53,12 @@ class Threads(Protocol):
         """Run `function` as `run` does, but ahead of the calls that wait for a thread."""
         ...
 
-    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run brief, urgent disk work. Other tasks run meanwhile only if it is not brief."""
+    def can_start_sync(self) -> bool:
+        """Tell whether a file can be synced without a thread."""
+        ...
+
+    def start_sync(self, file: File, done: OnSynced) -> bool:
+        """Begin an fdatasync without a thread, one at a time. Return False if none began."""
         ...
 
     def read_briefly(self, read: Callable[[], None]) -> None:
@@ -169,7 +174,7 @@ def _stop_recording_crashes(path: str) -> None:
 class Environment:
     """A node's access to the outside world. The defaults are the real implementations."""
 
-    clock: Clock = field(default_factory=lambda: Clock(alarm=Alarm()))
+    clock: Clock = field(default_factory=Clock)
     disk: Disk = field(default_factory=_os_disk)
     threads: Threads = field(default_factory=WorkerThreads)
     network: Network = field(default_factory=TcpNetwork)

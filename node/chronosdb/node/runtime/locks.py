@@ -1,4 +1,4 @@
-"""Per-key locks that exist only while they are held or awaited."""
+"""Locks that trio lacks: one for callbacks, and one per key."""
 
 from __future__ import annotations
 
@@ -9,6 +9,34 @@ from typing import Generic, TypeVar
 import trio
 
 K = TypeVar("K", bound=Hashable)
+
+
+class LogLock:
+    """A fair mutex that belongs to no task, so that one callback can take it and another free it."""
+
+    def __init__(self) -> None:
+        #: A callback takes the free lock by setting this.
+        self.is_held = False
+        self._waiting = trio.lowlevel.ParkingLot()
+
+    def release(self) -> None:
+        """Pass the lock to the task that has waited longest, or else free it."""
+        assert self.is_held
+        if self._waiting:
+            self._waiting.unpark()
+        else:
+            self.is_held = False
+
+    async def __aenter__(self) -> None:
+        await trio.lowlevel.checkpoint_if_cancelled()
+        if self.is_held:
+            await self._waiting.park()
+        else:
+            self.is_held = True
+            await trio.lowlevel.cancel_shielded_checkpoint()
+
+    async def __aexit__(self, *_: object) -> None:
+        self.release()
 
 
 class KeyedLock(Generic[K]):

@@ -1,7 +1,8 @@
-"""One task that serves all readable sockets in each turn of the event loop.
+"""Callbacks for readable sockets.
 
 Trio rearms a socket in epoll and resumes a task for every read, which costs as much as handling a
-small request. Here sockets stay registered in a second epoll, and trio waits only for that one.
+small request. Here sockets stay registered in a second epoll, for which the driver waits; or, if
+there is no driver, a single task.
 """
 
 from __future__ import annotations
@@ -38,7 +39,17 @@ class Poller:
         #: Invariant: the keys are the registered descriptors. One stays registered after its watch
         #: has ended, because the next watch usually starts before more data arrives.
         self._watches: dict[int, _Watch | None] = {}
-        trio.lowlevel.spawn_system_task(self._run)
+        #: Returns the ready descriptors, for `serve`. Given -1 instead of 0, it waits for one.
+        self.poll = self._epoll.poll
+        self.close = self._epoll.close
+
+    def add(self, fd: int, on_readable: Callable[[], bool], *, edge_triggered: bool) -> None:
+        """Watch a descriptor without a task. `on_readable` must return True, and never raise.
+
+        If `edge_triggered`, it is called once for each signal, and so need not read the descriptor.
+        """
+        self._epoll.register(fd, select.EPOLLIN | (select.EPOLLET if edge_triggered else 0))
+        self._watches[fd] = _Watch(on_readable)
 
     async def watch(self, fd: int, on_readable: Callable[[], bool]) -> None:
         """Call `on_readable` in each turn in which `fd` is readable, until it returns False.
@@ -65,15 +76,17 @@ class Poller:
                 watch.error = trio.ClosedResourceError("the connection was closed locally")
                 watch.ended.set()
 
-    async def _run(self) -> None:
+    async def run(self) -> None:
+        """Serve the sockets in a task, until cancelled."""
         with self._epoll:
             while True:
                 await trio.lowlevel.wait_readable(self._epoll)
-                self._serve_readable()
+                self.serve(self.poll(0))
 
-    def _serve_readable(self) -> None:
+    def serve(self, ready: list[tuple[int, int]]) -> None:
+        """Run the callbacks of the descriptors that `poll` has just returned."""
         watches = self._watches
-        for fd, _ in self._epoll.poll(0, len(watches) + 1):
+        for fd, _ in ready:
             if (watch := watches[fd]) is None:
                 self.forget(fd)
                 continue
@@ -86,12 +99,13 @@ class Poller:
             watch.ended.set()
 
 
-_CURRENT: Final = trio.lowlevel.RunVar[Poller | None]("poller")
+CURRENT_POLLER: Final = trio.lowlevel.RunVar[Poller | None]("poller")
 
 
 def current_poller() -> Poller:
     """Return the running event loop's poller, starting it on first use."""
-    poller = _CURRENT.get(None)
+    poller = CURRENT_POLLER.get(None)
     if poller is None:
-        _CURRENT.set(poller := Poller())
+        CURRENT_POLLER.set(poller := Poller())
+        trio.lowlevel.spawn_system_task(poller.run)
     return poller

@@ -6,6 +6,7 @@ a result task), which adds directly to the latency of a single publish.
 
 from __future__ import annotations
 
+import logging
 import os
 import queue
 import select
@@ -17,20 +18,29 @@ from typing import Any, Final, TypeVar, TypeVarTuple
 
 import trio
 
+from chronosdb.node.runtime.async_fsync import AsyncFsync, OnSynced
+from chronosdb.node.runtime.driver import current_driver
 from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.wal.disk import File
+
+logger = logging.getLogger(__name__)
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 #: Maximum concurrent calls; further calls wait.
 _THREADS: Final = 40
-#: How long the event loop stands still for work that is expected to be brief.
-_INLINE_MS: Final = 5
-#: The same for a read whose caller has to be called again if it takes longer.
+#: How long the event loop stands still for a read whose caller has to be called again otherwise.
 _READ_MS: Final = 20
+#: The same for a read that a task awaits.
+_AWAITED_READ_MS: Final = 5
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
 _SWITCH_INTERVAL_S: Final = 0.0005
+_NO_ASYNC_FSYNC: Final = (
+    "asynchronous fsync is unavailable (%s), so commits use a thread and more CPU time; allow the"
+    " system call, or set async_fsync = false to silence this warning"
+)
 
 
 def shorten_switch_interval() -> None:
@@ -41,7 +51,13 @@ def shorten_switch_interval() -> None:
 class WorkerThreads:
     """A pool of OS threads. Use it only from the event loop's thread."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, async_fsync: bool = False) -> None:
+        self._kernel: AsyncFsync | None = None
+        if async_fsync and (driver := current_driver()) is not None:
+            try:
+                self._kernel = AsyncFsync(driver.poller)
+            except OSError as error:
+                logger.warning(_NO_ASYNC_FSYNC, error.strerror)
         self._slots = trio.Semaphore(_THREADS)
         #: Idle threads, most recently used last. Invariant: every other thread is running a call.
         self._idle: list[_Worker] = []
@@ -60,20 +76,28 @@ class WorkerThreads:
         except trio.WouldBlock:
             await self._slots.acquire()
         try:
-            return await self._run(function, args, 0)
+            return await self._run(function, args)
         finally:
             self._slots.release()
 
     async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` in a thread beyond the limit. Only a few tasks may do this."""
-        return await self._run(function, args, 0)
+        return await self._run(function, args)
 
-    async def run_inline(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run `function(*args)` as `run_urgent` does, but block for the first few milliseconds.
+    def can_start_sync(self) -> bool:
+        """Tell whether the kernel syncs files asynchronously."""
+        return self._kernel is not None
 
-        The thread then has the interpreter to itself, and its end costs no pass of the event loop.
-        """
-        return await self._run(function, args, _INLINE_MS)
+    def start_sync(self, file: File, done: OnSynced) -> bool:
+        """Have the kernel sync a file. If it refuses, return False, and never ask it again."""
+        assert self._kernel is not None
+        try:
+            self._kernel.start(file.fd, done)
+        except OSError as error:
+            self._kernel = None
+            logger.warning(_NO_ASYNC_FSYNC, error.strerror)
+            return False
+        return True
 
     def read_briefly(self, read: Callable[[], None]) -> None:
         """Run `read` in a thread, and block for it briefly.
@@ -95,7 +119,8 @@ class WorkerThreads:
     def _start_read(self, call: _Call, block_ms: int) -> bool:
         worker = self._idle.pop() if self._idle else _Worker()
         call.is_started = True
-        if has_ended := worker.start(call, block_ms):
+        worker.start(call)
+        if has_ended := worker.has_ended(block_ms):
             self._idle.append(worker)
         else:
             self._reader = worker
@@ -104,7 +129,7 @@ class WorkerThreads:
     async def _complete_read(self, call: _Call) -> None:
         async with self._waiting_reads:
             await self._wait_for_reader()
-            if not (call.is_started or self._start_read(call, _INLINE_MS)):
+            if not (call.is_started or self._start_read(call, _AWAITED_READ_MS)):
                 await self._wait_for_reader()
         call.outcome()
 
@@ -117,11 +142,11 @@ class WorkerThreads:
             finally:
                 self._is_reader_awaited = False
 
-    async def _run(self, function: Callable[..., T], args: tuple[Any, ...], block_ms: int) -> T:
+    async def _run(self, function: Callable[..., T], args: tuple[Any, ...]) -> T:
         worker = self._idle.pop() if self._idle else _Worker()
         call = _Call(function, args)
-        if not worker.start(call, block_ms):
-            await worker.wait()
+        worker.start(call)
+        await worker.wait()
         # Skipped if the event loop crashed, because the call may still be running.
         self._idle.append(worker)
         try:
@@ -175,10 +200,9 @@ class _Worker:
     def __del__(self) -> None:
         self._calls.put(None)
 
-    def start(self, call: _Call, block_ms: int) -> bool:
-        """Start a call in this idle worker, and return whether it has ended within `block_ms`."""
+    def start(self, call: _Call) -> None:
+        """Start a call in this idle worker."""
         self._calls.put(call)
-        return block_ms > 0 and self.has_ended(block_ms)
 
     def has_ended(self, block_ms: int) -> bool:
         """Return whether the call ends within `block_ms`. After True, the worker is idle."""

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 from typing import Protocol
 
-import trio
-
 from chronosdb.node.partition.opening import OpenReplica
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.runtime.locks import LogLock
 
 
 class ScrubTarget(Protocol):
@@ -25,7 +24,7 @@ class ScrubTarget(Protocol):
         ...
 
     @property
-    def log_lock(self) -> trio.Lock:
+    def log_lock(self) -> LogLock:
         """The lock that is held for every change to the log."""
         ...
 

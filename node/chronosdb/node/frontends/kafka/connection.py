@@ -156,6 +156,7 @@ class Connection:
         while self._slots and (ready := self._slots[0].frame) is not None:
             self._input.used -= self._slots.popleft().request_bytes
             if ready:
-                self._outbox.add(ready, immediate=True)
+                self._outbox.hold(ready)
+                self._outbox.flush()
         self._early.resize(sum(len(slot.frame or b"") for slot in self._slots))
         self._progress.set()

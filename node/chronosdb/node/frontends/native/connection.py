@@ -73,6 +73,7 @@ class Connection:
         self._options = options
         self._protocol = Session(Role.SERVER)
         self._turns = turns
+        self._now_s = trio.lowlevel.current_clock().current_time
         self._input, self._output = service.input, service.output
         self._scope = trio.CancelScope()
         self._intake = Intake(service.input, self._scope.cancel)
@@ -197,7 +198,7 @@ class Connection:
                 return work
         else:
             self._partial_since_s = None
-        self._waiting_since_s = trio.current_time()
+        self._waiting_since_s = self._now_s()
         return None
 
     async def _watch_idle(self, reading: trio.CancelScope) -> None:
@@ -317,16 +318,16 @@ class Connection:
         is_closing = type(message) is m.Closing
         if not outbox.closing and (self._protocol.state is not State.CLOSED or is_closing):
             frame = self._protocol.send(message)
-            if not self._turns.is_running:
-                # Responses share a write while more requests are being read.
-                outbox.add(frame, immediate=self._waiting_since_s is not None)
-            elif outbox.hold(frame):
-                self._turns.soon(outbox.flush)
-                if self._waiting_since_s is None:  # Reading may be paused until this response.
-                    self._progress.set()
+            if outbox.hold(frame):
+                self._turns.soon(self._flush)
         if is_closing:
             outbox.close()
             self._scope.deadline = min(self._scope.deadline, trio.current_time() + _CLOSE_TIMEOUT_S)
+
+    def _flush(self) -> None:
+        self._outbox.flush()
+        if self._waiting_since_s is None:  # Reading may be paused until these responses.
+            self._progress.set()
 
     def _has_room(self) -> None:
         self._progress.set()

@@ -18,8 +18,8 @@ _DELIVERY_BYTES: Final = 4 * 1024 * 1024
 _TIGHT_BYTES: Final = 64 * 1024
 #: The size of one write, at most.
 _WRITE_BYTES: Final = STEP_BYTES
-#: An immediate write takes up to this many queued bytes with it.
-_FLUSH_BYTES: Final = 4096
+#: A queue up to this size is not charged to the node's budget.
+_FREE_BYTES: Final = 4096
 #: Reading pauses while this many bytes are queued, so a client must read its responses.
 _RESPONSE_BYTES: Final = 16 * 1024 * 1024
 
@@ -27,7 +27,7 @@ _RESPONSE_BYTES: Final = 16 * 1024 * 1024
 class Outbox:
     """A queue of outgoing frames. Invariant: `_nbytes` counts all bytes not yet written.
 
-    A queue of more than `_FLUSH_BYTES` is charged to the node's budget, which calls `evict` to close
+    A queue of more than `_FREE_BYTES` is charged to the node's budget, which calls `evict` to close
     the connection. `on_room` is called when `has_capacity` may be true again.
     """
 
@@ -82,32 +82,11 @@ class Outbox:
         """Whether the queue has all that it may have while the budget is tight."""
         return self._nbytes >= _TIGHT_BYTES
 
-    def add(self, frame: bytes, *, immediate: bool) -> None:
-        """Queue a frame. If `immediate` is set and the queue is short, try to write it all now."""
-        if (
-            immediate
-            and self._nbytes < _FLUSH_BYTES
-            and not self._sending
-            and len(frame) <= _WRITE_BYTES - _FLUSH_BYTES
-        ):
-            if self._frames:
-                frame = b"".join((*self._frames, frame))
-                self._frames.clear()
-                self._nbytes = 0
-            frame = frame[self._stream.send_now(frame) :]
-            if not frame:
-                return
-        self._frames.append(frame)
-        self._nbytes += len(frame)
-        if self._nbytes > _FLUSH_BYTES:
-            self._share.resize(self._nbytes)
-        self._filled.set()
-
     def hold(self, frame: bytes) -> bool:
         """Queue a frame without waking the writer task; return True if `flush` must follow."""
         self._frames.append(frame)
         self._nbytes += len(frame)
-        if self._nbytes > _FLUSH_BYTES:
+        if self._nbytes > _FREE_BYTES:
             self._share.resize(self._nbytes)
         must_flush, self._is_holding = not self._is_holding, True
         return must_flush
@@ -161,7 +140,7 @@ class Outbox:
             await trio.lowlevel.checkpoint()
 
     def _shrunk(self) -> None:
-        self._share.resize(self._nbytes if self._nbytes > _FLUSH_BYTES else 0)
+        self._share.resize(self._nbytes if self._nbytes > _FREE_BYTES else 0)
         if self._refused and self._nbytes < _DELIVERY_BYTES:
             self._refused = False
             self._on_room()

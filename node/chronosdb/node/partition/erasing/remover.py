@@ -24,6 +24,7 @@ from chronosdb.node.partition.erasing.blanking import Blanking, Effects, Step, t
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.wal import DiskFull, Log, OutOfRange, SegmentCopy, SegmentInfo, WalError, layout
 
 logger = logging.getLogger(__name__)
@@ -48,7 +49,7 @@ class Remover:
         state: PartitionState,
         *,
         loop: CommitLoop,
-        lock: trio.Lock,
+        lock: LogLock,
         save: Callable[[], Awaitable[None]],
         delay_ms: int,
         name: str,

@@ -220,13 +220,12 @@ _PART: Final = struct.Struct("<HI")
 
 def publish(batch: EventBatch, ts_ms: int, epoch: int) -> Draft:
     """Build a PUBLISH record whose body is the encoded batch."""
-    body = (batch.blob,)
-    return Draft(kind=Kind.PUBLISH, ts_ms=ts_ms, body=body, offsets=batch.count, epoch=epoch)
+    return Draft(Kind.PUBLISH, ts_ms, (batch.blob,), batch.count, 0, epoch)
 
 
 def fire(due: Due, ts_ms: int, epoch: int) -> Draft:
     """Build a FIRE record, which makes due events deliverable in the given order."""
-    return Draft(kind=Kind.FIRE, ts_ms=ts_ms, body=_pack_due(due), positions=due.size, epoch=epoch)
+    return Draft(Kind.FIRE, ts_ms, _pack_due(due), 0, len(due.offsets), epoch)
 
 
 def cancel(offsets: Int64s, ts_ms: int, epoch: int) -> Draft:
@@ -384,9 +383,9 @@ def read_erasure(record: Record) -> Erasure:
 
 def read_due(record: Record) -> Due:
     """Decode the event offsets and due times of a FIRE or MOVE (reschedule) record."""
-    columns = np.frombuffer(record.body, dtype="<i8")
+    columns = np.frombuffer(record.body, np.int64)
     count = len(columns) // 2
-    return Due(due_ms=columns[count:], offsets=columns[:count])
+    return Due(columns[count:], columns[:count])
 
 
 def read_cancel(record: Record) -> Int64s:
@@ -431,8 +430,7 @@ def pack_runs(runs: Iterable[Run]) -> bytes:
 
 def unpack_runs(raw: bytes | memoryview) -> list[Run]:
     """Decode the result of `pack_runs`."""
-    flat = memoryview(raw).cast("q").tolist()
-    return list(zip(flat[0::2], flat[1::2], strict=True))
+    return list(struct.iter_unpack("<qq", raw))
 
 
 def _pack(column: Int64s) -> bytes:
@@ -440,7 +438,8 @@ def _pack(column: Int64s) -> bytes:
 
 
 def _pack_due(due: Due) -> tuple[bytes, bytes]:
-    return _pack(due.offsets), _pack(due.due_ms)
+    assert due.offsets.itemsize == due.due_ms.itemsize == 8
+    return due.offsets.tobytes(), due.due_ms.tobytes()
 
 
 def _stored_fields(body: Group | GroupSnapshot) -> tuple[object, ...]:

@@ -36,7 +36,8 @@ class GroupState:
     def settle(self, start: int, stop: int) -> None:
         """Mark the events in [start, stop), in delivery order, as done, and drop their retries."""
         self.cursor.settle(start, stop)
-        self.retries.drop(start, stop)
+        if self.retries.nbytes:
+            self.retries.drop(start, stop)
 
     def retry(self, rows: RetryRows) -> None:
         """Record retries for failed deliveries, except those already acked (guarantee I8)."""

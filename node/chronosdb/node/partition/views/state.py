@@ -52,10 +52,11 @@ _EXPIRED_KEY: Final = b"forgotten"
 _OUTBOX: Final = b"outbox"
 _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
-_EVENT_KINDS: Final = frozenset({Kind.PUBLISH, Kind.FIRE})
 _GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
 #: Looking up an enum member is slow before Python 3.12.
 _CARRY: Final = Kind.CARRY
+_FIRE: Final = Kind.FIRE
+_PUBLISH: Final = Kind.PUBLISH
 _SAVE_EVERY: Final = 16 * 1024 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
 _VIEWS_VERSION: Final = 12
@@ -187,8 +188,12 @@ class PartitionState:
     def _apply_body(
         self, record: Record, value: Stored | Fired | None, ids: Mapping[bytes, int] | None
     ) -> None:
-        if record.kind in _EVENT_KINDS:
-            self._apply_events(record, value or decode(record), ids)
+        if record.kind == _FIRE:
+            due = value.due if isinstance(value, Fired) else records.read_due(record)
+            self.timers.fire(due)
+            self.dedup.endings.add(due.offsets, record)
+        elif record.kind == _PUBLISH:
+            self._apply_publish(record, value or decode(record), ids)
         elif record.kind in _GROUP_KINDS:
             self._apply_to_groups(record)
         elif record.kind == _CARRY:
@@ -452,20 +457,17 @@ class PartitionState:
         self.saved_lsn = checkpoint.applied_lsn
         self._log.release_files()
 
-    def _apply_events(
+    def _apply_publish(
         self, record: Record, value: Stored | Fired, ids: Mapping[bytes, int] | None
     ) -> None:
-        if isinstance(value, Fired):
-            self.timers.fire(value.due)
-            self.dedup.endings.add(value.due.offsets, record)
-        else:
-            self.dedup.add(value.ids() if ids is None else ids)
-            if any(value.batch.key_len):
-                self.keys.note(self.applied_lsn, record.next_lsn)
-                # Its ERASE record may be missing, as in a backup that ends before it.
-                if value.batch.has_targeted and (rows := flagged(value.batch)):
-                    self.erasures.add(value.start + np.array(rows))
-            self.timers.publish(np.frombuffer(value.batch.due, np.int64), value.start)
+        assert isinstance(value, Stored)
+        self.dedup.add(value.ids() if ids is None else ids)
+        if any(value.batch.key_len):
+            self.keys.note(self.applied_lsn, record.next_lsn)
+            # Its ERASE record may be missing, as in a backup that ends before it.
+            if value.batch.has_targeted and (rows := flagged(value.batch)):
+                self.erasures.add(value.start + np.array(rows))
+        self.timers.publish(np.frombuffer(value.batch.due, np.int64), value.start)
 
     def _load(self) -> bool:
         """Load the last checkpoint. Return False if it is missing or does not match this log."""

@@ -75,11 +75,11 @@ class Timers(View):
         #: Last due times of rescheduled events that have ended, until a checkpoint saves them.
         self._ended: dict[int, int] = {}
         self._saving_ended: dict[int, int] = {}
-        #: Invariant: holds every placed, pending timer due before `_horizon_ms`. Those timers are
+        #: Invariant: holds every placed, pending timer due before `horizon_ms`. Those timers are
         #: also in `_slices`.
         self.wheel = Wheel(self._started_ms, slots=self._memory.wheel_size)
         #: None means that every pending timer is in the wheel.
-        self._horizon_ms: int | None = None
+        self.horizon_ms: int | None = None
         self._slices.clear()
         #: Published since the last `place`. Most of a backlog fires at once and never needs a slot.
         self._incoming: list[Due] = []
@@ -92,7 +92,7 @@ class Timers(View):
         Most timers of a long log have already fired, so they never need to enter the wheel.
         """
         self._empty()
-        self._horizon_ms = BEGINNING_MS
+        self.horizon_ms = BEGINNING_MS
 
     def publish(self, due_ms: Int64s, first_offset: int) -> None:
         """Add pending events with consecutive offsets from `first_offset`."""
@@ -133,10 +133,8 @@ class Timers(View):
 
     def fire(self, due: Due) -> None:
         """Mark events as fired."""
-        offsets, before = due.offsets, len(self.pending)
-        self._taken_ms = None
-        self._end(offsets)
-        if before - len(self.pending) == len(offsets):
+        offsets, self._taken_ms = due.offsets, None
+        if self._end(offsets) == len(offsets):
             self.counts.remove(due)
         else:  # A rebuild does not know the events of deleted segments.
             self._uncount(offsets, self._ended)
@@ -196,19 +194,20 @@ class Timers(View):
         if len(self.wheel) > self._memory.share:
             edge_ms = self.wheel.cut(self._memory.share // 2)
             # Never raise the horizon here: later timers may not be loaded yet.
-            if self._horizon_ms is None or edge_ms < self._horizon_ms:
-                self._horizon_ms = edge_ms
+            if self.horizon_ms is None or edge_ms < self.horizon_ms:
+                self.horizon_ms = edge_ms
 
     def expire(self, now_ms: int, limit: int) -> Due:
         """Take at most `limit` timers due at `now_ms` out of the wheel; the caller fires them."""
         assert not self._incoming
-        self._keep_share(now_ms)
+        if now_ms < self.wheel.time_ms:
+            self._keep_share(now_ms)
         self.waiting_since_ms = now_ms
         if (wakeup_ms := self.next_wakeup_ms()) is None or wakeup_ms > now_ms:
             self._taken_ms, self.caught_up_ms = None, now_ms
             return NOTHING
         due = Due(*self.wheel.expire(now_ms, limit))
-        if self._horizon_ms is not None:
+        if self.horizon_ms is not None:
             taken = [due]
             while self._is_past_horizon(now_ms) and (left := limit - sum(d.size for d in taken)):
                 self._load_at_once(taken)
@@ -249,14 +248,14 @@ class Timers(View):
     def next_wakeup_ms(self) -> int | None:
         """Return when to call `expire` next; never later than the next due time."""
         wakeup_ms = self.wheel.next_wakeup_ms()
-        return self._horizon_ms if wakeup_ms is None else wakeup_ms
+        return self.horizon_ms if wakeup_ms is None else wakeup_ms
 
     def count_due(self, edges_ms: Sequence[int]) -> list[int]:
         """Count the timers due in each histogram bucket, given the bucket boundaries.
 
         Buckets whose timers are not all in memory yet are omitted.
         """
-        horizon_ms = self._horizon_ms
+        horizon_ms = self.horizon_ms
         return self.wheel.count_due(
             [edge for edge in edges_ms if horizon_ms is None or edge <= horizon_ms]
         )
@@ -307,15 +306,15 @@ class Timers(View):
     @property
     def has_capacity(self) -> bool:
         """Whether the wheel is low on timers and more remain to be loaded."""
-        return self._horizon_ms is not None and len(self.wheel) < self._low_mark
+        return self.horizon_ms is not None and len(self.wheel) < self._low_mark
 
     def missing(self) -> TimerRange:
         """Return a reader of the timers that are not yet loaded into the timing wheel.
 
         No checkpoint may run while the reader is in use.
         """
-        assert self._horizon_ms is not None
-        return self._slices.view(self._horizon_ms)
+        assert self.horizon_ms is not None
+        return self._slices.view(self.horizon_ms)
 
     def read(self, view: TimerRange) -> list[Portion]:
         """Read the next timers to load into the wheel. Does blocking I/O, in any thread."""
@@ -328,9 +327,9 @@ class Timers(View):
         starts exactly where the already loaded time range ends.
         """
         start_ms = portion.start_ms
-        if self._horizon_ms != start_ms:
+        if self.horizon_ms != start_ms:
             return
-        self._horizon_ms = portion.end_ms
+        self.horizon_ms = portion.end_ms
         end_ms = NEVER_MS if portion.end_ms is None else portion.end_ms
         due = joined([portion.due, *self._slices.recent(start_ms, end_ms)])
         self._insert(self._valid(due))
@@ -345,7 +344,7 @@ class Timers(View):
         self.moved = _decode_moved(self._stored(_MOVED_KEY))
         kept = _decode_kept(self._store.get(_KEPT_KEY) or msgspec.msgpack.encode({}))
         self._kept = {lsn: PendingSet.from_bytes(offsets) for lsn, offsets in kept.items()}
-        self._horizon_ms = BEGINNING_MS
+        self.horizon_ms = BEGINNING_MS
 
     def recount(self, has_space: Callable[[], bool] = lambda: True) -> None:
         """Fill `counts` from a checkpoint of a release that kept no counters. Does blocking I/O."""
@@ -362,7 +361,7 @@ class Timers(View):
 
     def fill(self) -> None:
         """Load the earliest timers into the empty wheel after recovery. Does blocking I/O."""
-        if self._horizon_ms == BEGINNING_MS:
+        if self.horizon_ms == BEGINNING_MS:
             self._load_at_once()
             # Skip overdue cancelled timers here, off the event loop: there may be millions.
             while self.has_capacity and self._is_past_horizon(self._started_ms):
@@ -407,11 +406,12 @@ class Timers(View):
             raise CorruptStateError(f"the timer checkpoint is incomplete: key {key!r} is missing")
         return raw
 
-    def _end(self, offsets: Int64s) -> None:
-        self.pending.discard_many(offsets)
+    def _end(self, offsets: Int64s) -> int:
+        """Make events no longer pending, and return how many of them were."""
         if self.moved:
             for offset in self.moved.keys() & set(offsets.tolist()):
                 self._ended[offset] = self.moved.pop(offset)
+        return self.pending.discard_many(offsets)
 
     def _uncount(self, offsets: Int64s, moved: dict[int, int]) -> None:
         """Remove events from `counts`. `moved` has the due times of those that were rescheduled."""
@@ -439,7 +439,7 @@ class Timers(View):
 
     def _is_past_horizon(self, now_ms: int) -> bool:
         """Tell whether timers that are not loaded yet may already be due."""
-        return self._horizon_ms is not None and self._horizon_ms <= now_ms
+        return self.horizon_ms is not None and self.horizon_ms <= now_ms
 
     def _keep_share(self, now_ms: int) -> None:
         """Keep the timing wheel within its memory limit after the clock has stepped back.
@@ -449,7 +449,7 @@ class Timers(View):
         """
         if now_ms < self.wheel.time_ms and len(self.wheel) > self._memory.share:
             self.wheel = Wheel(now_ms, slots=self._memory.wheel_size)
-            self._horizon_ms = BEGINNING_MS
+            self.horizon_ms = BEGINNING_MS
 
     def _load_at_once(self, taken: Sequence[Due] = ()) -> None:
         """Load the next timers. If the read fails or stalls, put `taken` back into the wheel."""
@@ -464,12 +464,12 @@ class Timers(View):
 
     def _insert(self, due: Due) -> None:
         """Insert timers into the wheel, except those due after the time range it has loaded."""
-        if self._horizon_ms is not None:
-            due = due.where(due.due_ms < self._horizon_ms)
-        if due.size:
+        if self.horizon_ms is not None:
+            due = due.where(due.due_ms < self.horizon_ms)
+        if len(due.offsets):
             self.wheel.insert(due.due_ms, due.offsets)
 
     def _unfired_ms(self) -> int | None:
         """Return a lower bound on the due times of unfired timers, or None if there are none."""
-        times = (self.wheel.next_wakeup_ms(), self._taken_ms, self._horizon_ms)
+        times = (self.wheel.next_wakeup_ms(), self._taken_ms, self.horizon_ms)
         return min((t for t in times if t is not None), default=None)

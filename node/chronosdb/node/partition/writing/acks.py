@@ -38,10 +38,8 @@ class Replication(Protocol):
         """Tell the followers that the oldest segments were deleted."""
         ...
 
-    @property
-    def high_watermark(self) -> int:
-        """The LSN below which all records are committed. Call `Committer.replicated` on a change."""
-        ...
+    #: The LSN below which all records are committed. It never falls.
+    high_watermark: int
 
     @property
     def fully_replicated_lsn(self) -> int:

@@ -91,14 +91,15 @@ class Checkpointer:
         """Read the clocks to update the record ages that retention and deduplication use."""
         self._state.observe_time(self._env.clock.credible_ms(), self._env.clock.monotonic_ms())
 
-    def changed(self) -> None:
-        """Schedule a checkpoint because records were applied."""
+    def changed(self, *, has_ids: bool = True) -> None:
+        """Schedule a checkpoint because records were applied, which may have added message ids."""
         first = self._changed_ms is None
         if first or self._state.age.is_ahead:
             self.observe_time()
         if first:
             self._changed_ms = self._env.clock.now_ms()
-        if first or self._is_full():
+        unsaved_bytes = self._state.applied_lsn - self._state.saved_lsn
+        if first or unsaved_bytes >= self._nbytes or (has_ids and self._state.has_excess_ids()):
             self._changed.set()
 
     async def run(self) -> None:

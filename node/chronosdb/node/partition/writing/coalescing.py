@@ -29,32 +29,28 @@ COALESCED_BYTES: Final = 64 * 1024
 Published: TypeAlias = tuple[Stored, Mapping[bytes, int]]
 
 
-def gather_singles(proposals: Sequence[Proposal]) -> Iterator[Proposal | list[PublishProposal]]:
-    """Yield write requests in order, with adjacent one-event publishes collected into lists."""
-    run: list[PublishProposal] = []
+def gather_singles(proposals: Sequence[Proposal]) -> list[Proposal | list[PublishProposal]]:
+    """Return proposals in order, with adjacent one-event publishes collected into lists."""
+    items: list[Proposal | list[PublishProposal]] = []
+    run: list[PublishProposal] | None = None
     size = 0
     for proposal in proposals:
         if type(proposal) is PublishProposal and type(proposal.events) is SingleEvent:
             size += proposal.nbytes
-            if size > COALESCED_BYTES:
-                yield run
+            if run is None or size > COALESCED_BYTES:
                 run, size = [], proposal.nbytes
+                items.append(run)
             run.append(proposal)
-            continue
-        if run:
-            yield run
-            run, size = [], 0
-        yield proposal
-    if run:
-        yield run
+        else:
+            run = None
+            items.append(proposal)
+    return items
 
 
 def coalesce(
     drafts: Sequence[Draft], published: Sequence[Published]
-) -> tuple[Sequence[Draft], Sequence[Published]]:
+) -> tuple[list[Draft], list[Published]]:
     """Merge adjacent small PUBLISH records before they are written, keeping offsets and order."""
-    if len(published) < 2:
-        return drafts, published
     joined_drafts: list[Draft] = []
     joined: list[Published] = []
     waiting = iter(published)
@@ -98,4 +94,4 @@ def _merge(run: Sequence[_Written]) -> _Written:
     first, (start, _) = run[0]
     batch = EventBatch(builder.build())
     draft = records.publish(batch, first.ts_ms, first.epoch)
-    return draft, (start._replace(batch=batch), ids)
+    return draft, (Stored(batch, start.start, start.published_ms), ids)

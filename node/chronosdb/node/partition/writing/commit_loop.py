@@ -1,15 +1,19 @@
-"""The commit loop: the one task that commits for all of a node's partitions, as leader or follower.
+"""The commit loop: commits for all of a node's partitions, as leader or follower.
 
 In each turn, the partitions that have work decide their next records and stage them. The journal
 then makes all of those durable with one write and one fsync. Requests that arrive meanwhile form
 the next turn, so the cost of a commit is shared more widely as the load grows.
+
+The event loop writes to the page cache, and the kernel syncs the file meanwhile. A thread does both
+where the kernel cannot, and unless the disk has just shown that it works.
 
 Each log's `LogWriter` decides which records go this way.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections import deque
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
@@ -18,13 +22,14 @@ from typing import Final, TypeVar, final
 import trio
 
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
-from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.partition.writing.disk_monitor import DiskMonitor, timed
 from chronosdb.node.partition.writing.lateness import Lateness
 from chronosdb.node.runtime.agenda import Agenda, Work
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.signal import Signal
-from chronosdb.wal import DiskFull, Draft, Journal, Log, Point, Record
+from chronosdb.wal import DiskFull, Journal, Log, Point
 from chronosdb.wal.journal import JOURNAL_BYTES_MAX
 
 T = TypeVar("T")
@@ -33,6 +38,12 @@ T = TypeVar("T")
 _TRIM_BYTES: Final = 16 * 1024 * 1024
 _TRIM_S: Final = 30.0
 _FULL_DISK_PAUSE_S: Final = 1.0
+#: Even a write to the page cache blocks once the file system's own journal waits for a hung disk.
+#: The event loop therefore writes only this soon after an fsync has returned.
+_TRUST_S: Final = 0.25
+#: If a write blocks it for this long all the same, it makes none for `_DISTRUST_S`.
+_STALL_S: Final = 0.1
+_DISTRUST_S: Final = 60.0
 
 
 @final
@@ -41,10 +52,13 @@ class CommitLoop:
 
     def __init__(self, env: Environment, counters: DiskCounters) -> None:
         self._threads = env.threads
+        self._clock = env.clock
+        self._watch = env.disk_watch
+        self._wake = Signal()
         #: Work that may stage records. It runs when the previous turn's records are durable.
-        self.writers = Agenda(env.clock)
+        self.writers = Agenda(env.clock, self._wake)
         #: Work that never waits for the disk, such as deliveries and requests to followers.
-        self.senders = Agenda(env.clock)
+        self.senders = Agenda(env.clock, self._wake)
         #: Held for a checkpoint that nothing waits for, so that many never compete with the turns.
         self.checkpointing = trio.Lock()
         #: When firings or deliveries waited too long for their turns and commits.
@@ -58,11 +72,11 @@ class CommitLoop:
         self._is_wanted = False
         self._reserve_after_s = -inf
         #: This turn's logs: the lock that is held for each, and the callback for its fsync.
-        self._staged: list[tuple[trio.Lock, Work]] = []
+        self._staged: list[tuple[LogLock, Work]] = []
         #: The logs with entries in the journal's last segment.
-        self._unflushed: dict[Log, trio.Lock] = {}
+        self._unflushed: dict[Log, LogLock] = {}
         #: The logs with entries in its earlier segments. Each stays here until it is synced.
-        self._flushing: dict[Log, trio.Lock] = {}
+        self._flushing: dict[Log, LogLock] = {}
         self._has_entries = Signal()
         self._must_trim = Signal()
         #: Whether the journal is to be deleted, and so must take no entries.
@@ -70,41 +84,35 @@ class CommitLoop:
         self._trimming = trio.Lock()
         #: Set when the next trim to begin has ended.
         self._trimmed = trio.Event()
-        #: Blocking work on the journal, for the end of the next turn.
-        self._job: Callable[[], Awaitable[None]] | None = None
+        #: Blocking work on the journal. The loop's task does it while the kernel syncs nothing.
+        #: Invariant: writers get no turn while there is any, or while anything is staged.
+        self._jobs: deque[Callable[[], Awaitable[None]]] = deque()
+        self._has_job = Signal()
+        #: When the commit began that the kernel is syncing.
+        self._syncing_since_s: float | None = None
+        #: The end of the commit under way, for the next turn, once its fsync has returned.
+        self._ending: Work | None = None
+        self._distrusted_until_s = self._synced_s = -inf
 
     def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
         """Commit through `journal` whenever `is_allowed` returns True."""
         self._journal, self._is_allowed = journal, is_allowed
 
-    def ask_for_journal(self) -> Bypass | None:
-        """Return why the journal takes no entries in this turn, and prepare it for the next."""
+    def ask_for_journal(self) -> Journal | Bypass:
+        """Return the journal, or why it takes no entries in this turn; and prepare it for the next."""
         self._is_wanted = True
-        return Bypass.LOW_ON_SPACE if self._is_low_on_space else self._closed
+        if self._is_low_on_space:
+            return Bypass.LOW_ON_SPACE
+        return self._closed or self._journal or Bypass.JOURNAL_OFF
 
-    def has_room(self, nbytes: int) -> bool:
-        """Tell whether the open journal has allocated space for `nbytes` more of records."""
-        assert self._journal is not None
-        return self._journal.has_room(nbytes)
-
-    def append(
-        self, log: Log, lock: trio.Lock, drafts: Sequence[Draft], committed_lsn: int, stored: Work
-    ) -> list[Record]:
-        """Stage records for a `LogWriter`. Hold `lock` until they are durable; call `stored`."""
-        assert self._journal is not None
-        records = self._journal.append(log, drafts, committed_lsn)
-        self._hold(log, lock, stored)
-        return records
-
-    def copy(
-        self, log: Log, lock: trio.Lock, raw: bytes, committed_lsn: int, stored: Work
-    ) -> list[Record] | None:
-        """Stage a leader's records as `append` does; see `Log.stage_copy`."""
-        assert self._journal is not None
-        records = self._journal.copy(log, raw, committed_lsn)
-        if records is not None:
-            self._hold(log, lock, stored)
-        return records
+    def commit(self, log: Log, lock: LogLock, stored: Work) -> None:
+        """Hold `lock` until the records just staged in the journal are durable; then call `stored`."""
+        assert not lock.is_held
+        lock.is_held = True
+        self._staged.append((lock, stored))
+        if not self._unflushed:
+            self._has_entries.set()
+        self._unflushed[log] = lock
 
     def void(self, directory: str) -> None:
         """Keep a replay from bringing back a log's discarded records; see `Journal.void`."""
@@ -133,28 +141,13 @@ class CommitLoop:
             LogFailed: the disk failed. The journal still holds what the logs may lack.
         """
         try:
-            await self._run()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._run_jobs)
+                nursery.start_soon(self._keep_trimmed)
+                await self._clock.drive(self._turn, self._wake)
         finally:
-            # trio would fail the waiters of these locks, which would obscure why the node stops.
-            self._release()
-
-    async def _run(self) -> None:
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.senders.run)
-            nursery.start_soon(self._keep_trimmed)
-            while True:
-                await self.writers.wait()
-                # Followers get the records before this node's own fsync begins.
-                self.senders.run_after(self.writers.run_turn)
-                if self._staged:
-                    run = self._threads.run_inline if self._disk.is_fast() else self._threads.run
-                    await run(self._write, trio.lowlevel.current_clock().current_time)
-                    self.senders.run_after(self._finish)
-                if self._job is not None:
-                    job, self._job = self._job, None
-                    await job()
-                if self._is_wanted:
-                    await self._prepare()
+            for lock, _ in self._staged:
+                lock.release()
 
     async def close(self) -> None:
         """Stop using the journal, sync its logs and delete it."""
@@ -162,30 +155,93 @@ class CommitLoop:
         async with self._trimming:
             await self._clear()
 
-    def _hold(self, log: Log, lock: trio.Lock, stored: Work) -> None:
-        lock.acquire_nowait()
-        self._staged.append((lock, stored))
-        if not self._unflushed:
-            self._has_entries.set()
-        self._unflushed[log] = lock
+    def _turn(self) -> float:
+        """Do the work that is due, and return when there will be more."""
+        writers, senders, now_ms = self.writers, self.senders, self._clock.now_ms()
+        self._send(now_ms)
+        if writers.due_ms <= now_ms and not (self._staged or self._jobs):
+            writers.run_turn(now_ms)
+            self._send(now_ms)  # Followers get the records before this node's own fsync begins.
+            if self._staged:
+                self._begin_commit()
+                if self._ending is not None:
+                    self._send(now_ms)
+        if writers.due_ms <= now_ms and (self._staged or self._jobs):
+            return senders.due_ms
+        return min(writers.due_ms, senders.due_ms)
 
-    def _write(self, monotonic_s: Callable[[], float]) -> None:
+    def _send(self, now_ms: int) -> None:
+        """End a commit whose fsync has returned, and give the senders a turn."""
+        if (ending := self._ending) is not None:
+            self._ending = None
+            ending()
+        if self.senders.due_ms <= now_ms:
+            self.senders.run_turn(now_ms)
+        if self._is_wanted and not (self._staged or self._jobs):
+            self._prepare()
+
+    def _begin_commit(self) -> None:
+        """Begin to make the staged records durable."""
         assert self._journal is not None
-        self._disk.sync(self._journal.commit, monotonic_s)
+        began_s = self._clock.now_s()
+        if (
+            self._threads.can_start_sync()
+            and self._distrusted_until_s <= began_s < self._synced_s + _TRUST_S
+        ):
+            file = self._journal.begin_commit()
+            if (written_s := self._clock.now_s()) - began_s > _STALL_S:
+                self._distrusted_until_s = written_s + _DISTRUST_S
+            if self._threads.start_sync(file, self._synced):
+                self._syncing_since_s = began_s
+                self._watch.begin_sync(began_s)
+                return
+        self._add_job(self._commit_in_thread)
 
-    def _finish(self) -> None:
-        self._disk.count()
-        for stored in self._release():
-            stored()
+    def _synced(self, error: OSError | None) -> None:
+        self._ending = partial(self._end_commit, error)
+        self._wake.set()
 
-    def _release(self) -> list[Work]:
-        """Release this turn's logs, and return their callbacks."""
+    def _end_commit(self, error: OSError | None) -> None:
+        assert self._journal is not None and self._syncing_since_s is not None  # noqa: PT018
+        self._watch.end_sync(ended_s := self._clock.now_s())
+        self._journal.end_commit(error)
+        began_s, self._syncing_since_s = self._syncing_since_s, None
+        self._finish(ended_s - began_s)
+        if self._jobs:
+            self._has_job.set()
+
+    async def _commit_in_thread(self) -> None:
+        assert self._journal is not None
+        commit = timed(self._journal.commit)
+
+        def _write() -> float:  # Tests pause a thread's work by its name.
+            return commit()
+
+        self._finish(await self._threads.run_urgent(_write))
+
+    def _finish(self, took_s: float) -> None:
+        """Release the logs of a commit that is durable, and tell their writers."""
+        self._disk.synced(took_s)
+        self._synced_s = self._clock.now_s()
         staged, self._staged = self._staged, []
         for lock, _ in staged:
             lock.release()
-        return [stored for _, stored in staged]
+        for _, stored in staged:
+            stored()
 
-    async def _prepare(self) -> None:
+    def _add_job(self, job: Callable[[], Awaitable[None]]) -> None:
+        self._jobs.append(job)
+        self._has_job.set()
+
+    async def _run_jobs(self) -> None:
+        while True:
+            await self._has_job.wait()
+            while self._jobs and self._syncing_since_s is None:
+                await self._jobs[0]()
+                self._jobs.popleft()
+            self._wake.set()
+
+    def _prepare(self) -> None:
         """Decide whether the journal takes the next turn's records, and allocate space for them."""
         journal, self._is_wanted = self._journal, False
         if (
@@ -199,11 +255,14 @@ class CommitLoop:
             self._must_trim.set()
         self._closed = None if nbytes < JOURNAL_BYTES_MAX else Bypass.JOURNAL_FULL
         if self._closed is None and journal.is_low and trio.current_time() >= self._reserve_after_s:
-            try:
-                await self._threads.run(journal.reserve)
-            except DiskFull:
-                self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
-                self.free_space()
+            self._add_job(partial(self._reserve, journal))
+
+    async def _reserve(self, journal: Journal) -> None:
+        try:
+            await self._threads.run(journal.reserve)
+        except DiskFull:
+            self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
+            self.free_space()
 
     async def _keep_trimmed(self) -> None:
         while True:
@@ -268,6 +327,5 @@ class CommitLoop:
         async def job() -> None:
             result.set(await work())
 
-        self._job = job
-        self.writers.soon(lambda: None)
+        self._add_job(job)
         return await result.get()

@@ -51,6 +51,7 @@ from chronosdb.node.partition.writing.staging import Proposal, Staging
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import (
@@ -119,7 +120,7 @@ class Committer:
         state: PartitionState,
         *,
         loop: CommitLoop,
-        lock: trio.Lock,
+        lock: LogLock,
         events: Fetcher,
         options: CommitOptions,
         counters: Counters,
@@ -164,7 +165,7 @@ class Committer:
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
         )
-        self._cycle = Cycle()
+        self._cycle = Cycle(env.clock.now_s)
         #: Committed publishes with acks=all, each with the LSN that all in-sync replicas need.
         self._deferred: deque[tuple[int, Proposal]] = deque()
         self._answers = Answers()
@@ -331,7 +332,9 @@ class Committer:
 
     @property
     def _is_over(self) -> bool:
-        has_work = self._cycle.phase is not IDLE or bool(self._queue) or self._drop is not None
+        has_work = (
+            self._cycle.phase is not IDLE or bool(self._queue.waiting) or self._drop is not None
+        )
         return self._refusal is not None or (self._stopping and not has_work)
 
     def _in_task(self, job: Callable[[], Awaitable[None]]) -> None:
@@ -351,7 +354,7 @@ class Committer:
             self._wake.set()
         elif self._paused:
             return
-        elif phase is DECIDING or self._drop or self._queue:
+        elif phase is DECIDING or self._drop or self._queue.waiting:
             self._loop.writers.soon(self._turn)
         elif (due_ms := self._state.timers.next_wakeup_ms()) is not None:
             self._loop.writers.at(due_ms + -due_ms % self._options.tick_ms, self._turn)
@@ -385,8 +388,9 @@ class Committer:
     def _begin_group(self, now_ms: int) -> None:
         if now_ms >= self._queue.linger_ends_ms and self._queue.end_linger():
             self._loop.writers.cancel(self.hurry)
-        self._cycle.begin(DECIDING, self._queue.take(), now_ms)
-        if self._cycle.proposals and self._checkpointer.is_lagging:
+        proposals = self._queue.take() if self._queue.waiting else []
+        self._cycle.begin(DECIDING, proposals, now_ms)
+        if proposals and self._checkpointer.is_lagging:
             self._throttle()
 
     def _throttle(self) -> None:
@@ -483,7 +487,8 @@ class Committer:
         for proposal, error in decisions.refused:
             self._answers.refuse([proposal], error)
         group = decisions.group()
-        self._loader.changed()
+        if self._state.timers.horizon_ms is not None:
+            self._loader.changed()
         must_sync = is_exclusive or group.has_effects
         if not (group.drafts or must_sync):
             self._answer(cycle.take())
@@ -514,7 +519,7 @@ class Committer:
             self._rest(await self._save_space(error) if is_full else self._split(error))
         else:
             self._written = group, written
-            self._loop.senders.run_after(self._stored)
+            self._stored()
 
     def _split(self, error: Exception) -> Phase:
         """Halve a group that the log cannot take, and refuse a proposal that is too large alone."""
@@ -572,16 +577,20 @@ class Committer:
                 cycle.proposals += [one for one in every if one.acks != Acks.LEADER]
                 self._answers.commit([one for one in every if one.acks == Acks.LEADER])
         cycle.enter(REPLICATING)
-        self._respond()
+        if self._replication is None:
+            self._conclude(is_committed=True)
+        else:
+            self._respond()
 
     def _respond(self) -> None:
         """Apply and answer the group under way once a quorum has it, or leadership is lost."""
         replication = self._replication
+        assert replication is not None
         if self._cycle.phase is REPLICATING:
-            is_committed = replication is None or replication.high_watermark >= self._log.end_lsn
+            is_committed = replication.high_watermark >= self._log.end_lsn
             if is_committed or self._refusal is not None:
                 self._conclude(is_committed=is_committed)
-        if self._deferred and replication is not None:
+        if self._deferred:
             lsn = replication.fully_replicated_lsn
             while self._deferred and self._deferred[0][0] <= lsn:
                 self._answers.commit([self._deferred.popleft()[1]])
@@ -595,11 +604,11 @@ class Committer:
         except CorruptRecord as error:
             step_down(self._replication, error)
             is_committed = False
-        if is_committed:
-            self._answer(self._cycle.take())
-        else:  # Their outcome is unknown, which the refusal says.
+        if not is_committed:  # Their outcome is unknown, which the refusal says.
             assert self._refusal is not None
             self._answers.refuse(self._cycle.take(), copy_error(self._refusal))
+        elif self._cycle.proposals:
+            self._answer(self._cycle.take())
         self._rest(IDLE)
 
     def _answer(self, proposals: Sequence[Proposal]) -> None:
@@ -620,7 +629,7 @@ class Committer:
             if record.offsets:
                 value, ids = next(published)
                 if value.published_ms != record.ts_ms:
-                    value = value._replace(published_ms=record.ts_ms)
+                    value = Stored(value.batch, value.start, record.ts_ms)
             elif record.positions:
                 value = Fired(group.fired, record.position, record.ts_ms)
             if value is not None:
@@ -628,7 +637,7 @@ class Committer:
             self._state.apply(record, value, ids)
             self._counters.committed(record)
         self._state.timers.place()
-        self._checkpointer.changed()
+        self._checkpointer.changed(has_ids=bool(group.published))
         self.end_offset = self._log.next_offset
         if len(group.fired.offsets):
             self.end_position = self._log.next_position

@@ -86,13 +86,15 @@ class Decisions(Struct):
     def group(self) -> WriteGroup:
         """Merge the accepted proposals' records, and add a FIRE record for the due timers."""
         staging, drafts, expired = self.staging, self.drafts, self.expired
-        fired = staging.remaining(expired)
+        fired = staging.remaining(expired) if staging.withdrawn else expired
         if staging.due:
             fired = joined([fired, *staging.due])
         if len(fired.offsets):
             fired = fired.ordered()
             drafts.append(records.fire(fired, staging.now_ms, staging.epoch))
-        merged, published = coalesce(drafts, staging.published)
+        merged, published = drafts, staging.published
+        if len(published) > 1:
+            merged, published = coalesce(merged, published)
         nbytes = 0
         for draft in merged:
             nbytes += draft.nbytes

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from chronosdb.node.partition.stored.due import FEW, Int64s
+from chronosdb.node.partition.stored.due import Int64s
 
 
 class Histogram:
@@ -34,10 +34,6 @@ class Histogram:
 
     def add_many(self, values: Int64s) -> None:
         """Count all of `values`."""
-        if len(values) <= FEW:
-            for value in values.tolist():
-                self.add(value)
-            return
         slots = self._edges.searchsorted(values)
         for slot, count in enumerate(np.bincount(slots).tolist()):
             self.counts[slot] += count

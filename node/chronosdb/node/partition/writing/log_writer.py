@@ -13,11 +13,12 @@ import trio
 
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
-from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.partition.writing.disk_monitor import DiskMonitor, timed
 from chronosdb.node.runtime.agenda import Work
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.signal import Signal
-from chronosdb.wal import SEAL_KIND, Draft, Log, Record
+from chronosdb.wal import SEAL_KIND, Draft, Journal, Log, Record
 from chronosdb.wal.journal import ENTRY_BYTES_MAX
 
 
@@ -29,7 +30,7 @@ class LogWriter:
         threads: Threads,
         loop: CommitLoop,
         log: Log,
-        lock: trio.Lock,
+        lock: LogLock,
         *,
         sync_interval_ms: int | None,
         counters: DiskCounters,
@@ -55,36 +56,40 @@ class LogWriter:
 
         Return None, with nothing changed, if they need `write`.
         """
-        if not self._may_stage(nbytes, seals=drafts[0].kind == SEAL_KIND):
+        if (journal := self._journal_for(nbytes, seals=drafts[0].kind == SEAL_KIND)) is None:
             return None
-        return self._loop.append(self._log, self._lock, drafts, committed_lsn, stored)
+        records = journal.append(self._log, drafts, committed_lsn)
+        self._loop.commit(self._log, self._lock, stored)
+        return records
 
     def stage_copy(self, raw: bytes, committed_lsn: int, stored: Work) -> list[Record] | None:
         """Stage a leader's records as `stage` does; None means `write_copy`. Raises BadCopy."""
-        if not self._may_stage(len(raw), seals=False):
+        if (journal := self._journal_for(len(raw), seals=False)) is None:
             return None
-        records = self._loop.copy(self._log, self._lock, raw, committed_lsn, stored)
+        records = journal.copy(self._log, raw, committed_lsn)
         if records is None:
             self._bypass = Bypass.SEGMENT
+        else:
+            self._loop.commit(self._log, self._lock, stored)
         return records
 
-    def _may_stage(self, nbytes: int, *, seals: bool) -> bool:
-        """Tell whether the journal takes these records. This is the only place that decides it."""
+    def _journal_for(self, nbytes: int, *, seals: bool) -> Journal | None:
+        """Return the journal if it takes these records. This is the only place that decides it."""
         if self._interval_ms is not None:
             self._bypass = Bypass.PERIODIC
-        elif (closed := self._loop.ask_for_journal()) is not None:
-            self._bypass = closed
+        elif not isinstance(journal := self._loop.ask_for_journal(), Journal):
+            self._bypass = journal
         elif nbytes > ENTRY_BYTES_MAX:
             self._bypass = Bypass.LARGE
-        elif self._lock.locked():
+        elif self._lock.is_held:
             self._bypass = Bypass.LOG_BUSY
         elif seals or not self._log.can_stage(nbytes):
             self._bypass = Bypass.SEGMENT
-        elif not self._loop.has_room(nbytes):
+        elif not journal.has_room(nbytes):
             self._bypass = Bypass.JOURNAL_FULL
         else:
-            return True
-        return False
+            return journal
+        return None
 
     async def write(
         self,
@@ -125,8 +130,7 @@ class LogWriter:
             await trio.sleep(self._interval_ms / 1000)
             async with self._lock:
                 if self._log.flushed_lsn < self._log.end_lsn:
-                    await self._threads.run(self._timed_sync())
-                    self.disk.count()
+                    self.disk.synced(await self._threads.run(timed(self._log.sync)))
 
     async def _directly(
         self,
@@ -134,27 +138,24 @@ class LogWriter:
         must_sync: bool,
         before_sync: Callable[[list[Record]], None] | None,
     ) -> list[Record]:
-        sync = self._timed_sync() if must_sync or self._interval_ms is None else None
+        sync = timed(self._log.sync) if must_sync or self._interval_ms is None else None
         # Without a callback, one hand-over to the thread serves both steps.
-        records = await self._threads.run(_write, append, None if before_sync else sync)
+        records, took_s = await self._threads.run(_write, append, None if before_sync else sync)
         if before_sync is not None:
             before_sync(records)
             if sync is not None:
-                await self._threads.run(sync)
+                took_s = await self._threads.run(sync)
         if sync is None:
             self._unsynced.set()
-        self.disk.count()
+        else:
+            self.disk.synced(took_s)
         if records:
             self._counters.direct_writes[self._bypass] += 1
         self._bypass = Bypass.CATCH_UP
         return records
 
-    def _timed_sync(self) -> Work:
-        return partial(self.disk.sync, self._log.sync, trio.lowlevel.current_clock().current_time)
 
-
-def _write(append: Callable[[], list[Record]], sync: Work | None) -> list[Record]:
-    records = append()
-    if sync is not None:
-        sync()
-    return records
+def _write(
+    append: Callable[[], list[Record]], sync: Callable[[], float] | None
+) -> tuple[list[Record], float]:
+    return append(), 0.0 if sync is None else sync()

@@ -6,11 +6,9 @@ or, if it is committed but asks for all replicas, the committer's `_deferred`.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, final
-
-import trio
 
 from chronosdb.node.partition.writing.staging import Proposal
 from chronosdb.node.runtime.loop_reads import KeptReads
@@ -55,7 +53,8 @@ AT_REST: Final = frozenset({IDLE, DECIDING})
 class Cycle:
     """A committer's phase, with the write group that is under way."""
 
-    def __init__(self) -> None:
+    def __init__(self, now_s: Callable[[], float]) -> None:
+        self._now_s = now_s
         self.phase = CLOSED
         #: The group's unanswered proposals. Invariant: there are none while the phase is IDLE.
         self.proposals: list[Proposal] = []
@@ -69,7 +68,7 @@ class Cycle:
         """Leave IDLE, and take over `proposals`."""
         assert self.phase is IDLE and phase in TRANSITIONS[IDLE] and not self.proposals  # noqa: PT018
         self.phase, self.proposals, self.waits = phase, proposals, 0
-        self.began_ms, self.began_s = now_ms, trio.current_time()
+        self.began_ms, self.began_s = now_ms, self._now_s()
 
     def enter(self, phase: Phase) -> None:
         """Go on to the next phase."""

@@ -21,16 +21,13 @@ class ProposalQueue:
         self._queue_bytes = queue_bytes
         self._group_bytes = group_bytes
         self._group_proposals = 1 if one_by_one else _GROUP_PROPOSALS
-        self._queue: deque[Proposal] = deque()
+        self.waiting: deque[Proposal] = deque()
         #: Invariant: bytes of the publishes in the queue.
         self._nbytes = 0
         #: Requests that nobody awaits. They are not in the queue until `end_linger`.
         self._lingering: list[Proposal] = []
         #: When the first of them has waited long enough.
         self.linger_ends_ms = inf
-
-    def __bool__(self) -> bool:
-        return bool(self._queue)
 
     def add(self, proposal: Proposal) -> bool:
         """Queue a proposal, and return whether it is the only one.
@@ -41,8 +38,8 @@ class ProposalQueue:
             if self._nbytes > self._queue_bytes:
                 raise Overloaded(f"the write queue is full ({self._nbytes} bytes); slow down")
             self._nbytes += proposal.nbytes
-        self._queue.append(proposal)
-        return len(self._queue) == 1
+        self.waiting.append(proposal)
+        return len(self.waiting) == 1
 
     def linger(self, proposal: Proposal, until_ms: int) -> None:
         """Hold a request back, so that more acks can join it."""
@@ -60,14 +57,12 @@ class ProposalQueue:
 
     def take(self) -> list[Proposal]:
         """Dequeue the requests for the next write group. One marked `exclusive` is taken alone."""
-        if len(self._queue) <= 1:
-            return self.take_all()
         group: list[Proposal] = []
         nbytes = 0
-        while self._queue and len(group) < self._group_proposals and nbytes < self._group_bytes:
-            if group and (group[-1].exclusive or self._queue[0].exclusive):
+        while self.waiting and len(group) < self._group_proposals and nbytes < self._group_bytes:
+            if group and (group[-1].exclusive or self.waiting[0].exclusive):
                 break
-            proposal = self._queue.popleft()
+            proposal = self.waiting.popleft()
             group.append(proposal)
             nbytes += proposal.nbytes
             if proposal.sheddable:
@@ -76,12 +71,12 @@ class ProposalQueue:
 
     def put_back(self, proposals: Sequence[Proposal]) -> None:
         """Put dequeued proposals back at the front of the queue, in the same order."""
-        self._queue.extendleft(reversed(proposals))
+        self.waiting.extendleft(reversed(proposals))
         self._nbytes += sum(proposal.nbytes for proposal in proposals if proposal.sheddable)
 
     def take_all(self) -> list[Proposal]:
         """Remove and return all queued proposals."""
-        taken = list(self._queue)
-        self._queue.clear()
+        taken = list(self.waiting)
+        self.waiting.clear()
         self._nbytes = 0
         return taken

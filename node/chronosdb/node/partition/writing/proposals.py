@@ -7,14 +7,13 @@ from dataclasses import dataclass
 from functools import cached_property
 from itertools import compress, count
 from operator import attrgetter
-from typing import Final, cast
+from typing import Final
 
 import numpy as np
 from msgspec import Struct
 from msgspec.structs import replace
 
 from chronosdb.node.partition.stored import records
-from chronosdb.node.partition.stored.due import FEW
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.event_state import EventState
@@ -94,7 +93,7 @@ class PublishProposal:
         Return None if an id is not new. After that or an error nothing is staged, and the requests
         must be decided one by one, because their outcomes may differ.
         """
-        events = cast("list[SingleEvent]", list(map(_events_of, singles)))
+        events = list(map(_events_of, singles))
         ids, start = list(map(_id_of, events)), staging.next_offset
         offsets = dict(zip(ids, count(start)))
         if len(offsets) < len(ids) or staging.find(ids) is not None:
@@ -124,7 +123,7 @@ class PublishProposal:
                 self._note_states(staging)
                 return None
             offsets = dict(zip(ids, range(start, start + len(ids)), strict=True))
-        if NOW in (batch.due if batch.count <= FEW else np.frombuffer(batch.due, np.int64)):
+        if NOW in np.frombuffer(batch.due, np.int64):
             batch = _stamped(batch, staging.now_ms)
             batch.check_expiries()
         staging.add(Stored(batch, start, staging.now_ms), offsets)
@@ -252,7 +251,7 @@ class SettleProposal:
 
     def decide(self, staging: Staging) -> Draft | None:
         self._decided = True
-        if not self._runs or not staging.is_current(self._group, self._state):
+        if not self._joined or not staging.is_current(self._group, self._state):
             return None
         return records.settle(self._group, self._reason, self._runs, staging.now_ms, staging.epoch)
 

@@ -178,8 +178,6 @@ class Staging(Struct):
 
     def remaining(self, expired: Due) -> Due:
         """Return the due timers whose events this commit neither cancels nor reschedules."""
-        if not self.withdrawn:
-            return expired
         keep = [offset not in self.withdrawn for offset in expired.offsets.tolist()]
         return expired.where(np.array(keep, dtype=np.bool_))
 

@@ -1,0 +1,164 @@
+"""The driver: serves sockets, timers and the commit loop, and enters trio only when trio has work.
+
+An event wakes its node about five times and needs no task for any of it, so a pass of trio's
+scheduler at each wakeup would be wasted. The driver therefore does the waiting for trio:
+
+- As trio's *clock*, it is asked how long to sleep until the next deadline, and answers "not at all".
+- As an *instrument*, it is called before each of trio's passes, and told when a task becomes ready.
+  It makes one round there, and goes on until a task is ready, the deadline comes, or a descriptor
+  of trio's is ready.
+
+Callbacks thus run outside of any task, as those of a host loop do in trio's guest mode. Guest mode
+itself waits in a second thread, which costs each of trio's wakeups two thread switches.
+
+Under a plain `trio.run`, as in simulations, tasks make the same calls; see `Clock.drive`.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack, closing, suppress
+from math import inf
+from pathlib import Path
+from typing import Final, TypeAlias, TypeVar, final
+
+import trio
+from typing_extensions import override
+
+from chronosdb.node.runtime.alarm import Alarm
+from chronosdb.node.runtime.future import Future
+from chronosdb.node.runtime.poller import CURRENT_POLLER, Poller
+from chronosdb.node.runtime.signal import Signal
+
+logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
+#: Does a bounded amount of work, and returns the wall time in ms at which there will be more.
+Turn: TypeAlias = Callable[[], float]
+
+#: The longest time between trio's passes. Only a pass notices a deadline that a callback has set.
+_PASS_EVERY_S: Final = 0.5
+#: Converting the same wall time to the monotonic clock twice gives results this far apart.
+_JITTER_S: Final = 50e-6
+
+
+@final
+class Driver(trio.abc.Clock, trio.abc.Instrument):
+    """The event loop of a node's process. Start it with `run`."""
+
+    current_time = staticmethod(time.monotonic)
+
+    def __init__(self, poller: Poller, alarm: Alarm) -> None:
+        self.poller = poller
+        self._alarm = alarm
+        #: The time spent waiting for work.
+        self.idle_s = 0.0
+        #: Signals to set at a time, for `ticks.wait_until`.
+        self.sleepers: dict[Signal, float] = {}
+        #: When trio's next pass is due.
+        self._pass_s = -inf
+        self._turn: Turn = _no_turn
+        self._wall_ns: Callable[[], int] = int
+        self._failure = Future[Exception]()
+
+    async def drive(self, turn: Turn, wall_ns: Callable[[], int]) -> None:
+        """Call `turn` in every round, until cancelled. Its exceptions are raised here."""
+        assert self._turn is _no_turn, "a process runs one node"
+        self._turn, self._wall_ns, self._failure = turn, wall_ns, Future()
+        try:
+            await self._failure.get()
+        finally:
+            self._turn = _no_turn
+            if self._failure.is_set:  # Also if this task was cancelled at the same time.
+                with trio.CancelScope(shield=True):
+                    raise await self._failure.get()
+
+    @override
+    def start_clock(self) -> None:
+        pass
+
+    @override
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        self._pass_s = min(deadline, time.monotonic() + _PASS_EVERY_S, *self.sleepers.values())
+        return 0
+
+    @override
+    def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        self._pass_s = -inf
+
+    def trio_has_input(self) -> bool:
+        """End the present rounds, because trio's own epoll instance is readable."""
+        self._pass_s = -inf
+        return True
+
+    @override
+    def before_io_wait(self, timeout: float) -> None:
+        self._run_rounds()
+        now_s = time.monotonic()
+        for signal, due_s in self.sleepers.items():
+            if due_s <= now_s:
+                signal.set()
+
+    def _run_rounds(self) -> None:
+        poller, alarm, now = self.poller, self._alarm, time.monotonic
+        ready = poller.poll(0)
+        while True:
+            try:
+                poller.serve(ready)
+                due_ms = self._turn()
+            except Exception as error:  # noqa: BLE001 - raised in the task that called `drive`
+                self._turn = _no_turn
+                self._failure.set(error)
+                return
+            left_s, now_s = due_ms / 1e3 - self._wall_ns() / 1e9, now()
+            if self._pass_s <= now_s:
+                return
+            if (wake_s := min(now_s + left_s, self._pass_s)) <= now_s:
+                ready = poller.poll(0)
+                continue
+            if wake_s < alarm.due_s - _JITTER_S:
+                alarm.set(wake_s, now_s)
+            ready = poller.poll(-1)
+            self.idle_s += now() - now_s
+
+
+def run(main: Callable[[], Awaitable[T]]) -> T:
+    """Call `main` as `trio.run` does, but under a driver."""
+    with ExitStack() as stack:
+        poller = stack.enter_context(closing(Poller()))
+        if not (known := _epoll_descriptors()):
+            logger.warning("/proc is not mounted, so the event loop will use more CPU time")
+            return trio.run(main)
+        driver = Driver(poller, stack.enter_context(closing(Alarm(poller))))
+
+        async def attach() -> T:
+            # Trio waits in one epoll instance, but does not tell its descriptor.
+            [trios] = _epoll_descriptors() - known
+            poller.add(trios, driver.trio_has_input, edge_triggered=False)
+            CURRENT_POLLER.set(poller)
+            trio.lowlevel.add_instrument(driver)
+            return await main()
+
+        return trio.run(attach, clock=driver)
+
+
+def current_driver() -> Driver | None:
+    """Return the driver of the running event loop, if there is one."""
+    clock = trio.lowlevel.current_clock() if trio.lowlevel.in_trio_run() else None
+    return clock if isinstance(clock, Driver) else None
+
+
+def _no_turn() -> float:
+    return inf
+
+
+def _epoll_descriptors() -> set[int]:
+    found = set()
+    for link in Path("/proc/self/fd").glob("*"):
+        with suppress(OSError):  # The descriptor of the listing itself is closed by now.
+            if os.fspath(link.readlink()) == "anon_inode:[eventpoll]":
+                found.add(int(link.name))
+    return found

@@ -1,0 +1,31 @@
+"""Waits for periodic tasks, whose wakeups are most of a quiet node's CPU time."""
+
+from __future__ import annotations
+
+import trio
+
+from chronosdb.node.runtime.driver import current_driver
+from chronosdb.node.runtime.signal import Signal
+
+
+def next_tick_s(interval_s: float) -> float:
+    """Return the next multiple of an interval on trio's clock, so that tasks share a wakeup."""
+    # The margin keeps a rounding error from returning the present tick.
+    return round((trio.current_time() / interval_s + 1.001) // 1 * interval_s, 6)
+
+
+async def wait_until(deadline_s: float, signal: Signal | None = None) -> None:
+    """Wait for a time or a signal. Under a driver this needs no cancel scope, and no exception.
+
+    The driver searches its sleepers one by one, so this is for a node's tasks, not a partition's.
+    """
+    signal = signal or Signal()
+    if (driver := current_driver()) is None:
+        with trio.move_on_at(deadline_s):
+            await signal.wait()
+        return
+    driver.sleepers[signal] = deadline_s
+    try:
+        await signal.wait()
+    finally:
+        del driver.sleepers[signal]

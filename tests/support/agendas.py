@@ -1,0 +1,17 @@
+"""An agenda that runs without a commit loop."""
+
+from functools import partial
+
+from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.signal import Signal
+
+
+class DrivenAgenda:
+    def __init__(self, clock):
+        self._clock, wake = clock, Signal()
+        self.agenda = Agenda(clock, wake)
+        self.run = partial(clock.drive, self.turn, wake)
+
+    def turn(self):
+        self.agenda.run_turn(self._clock.now_ms())
+        return self.agenda.due_ms
