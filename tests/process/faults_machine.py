@@ -202,7 +202,7 @@ class SyncDelay:
         self._library = directory / "sync_delay.so"
         directory.mkdir(parents=True)
         source = Path(__file__).with_name("sync_delay.c")
-        run("cc", "-shared", "-fPIC", "-o", str(self._library), str(source))
+        run("cc", "-shared", "-fPIC", "-o", str(self._library), str(source), "-ldl", "-pthread")
 
     @staticmethod
     def missing() -> str | None:
@@ -213,15 +213,18 @@ class SyncDelay:
         """Return the command prefix that runs a program with the delay called `name`."""
         # Keeps a library that an outer prefix has preloaded.
         script = 'LD_PRELOAD="$0 $LD_PRELOAD" exec "$@"'
-        path = self._directory / name
-        variables = f"SYNC_DELAY_FILE={path}", f"READ_DELAY_FILE={path}.reads"
-        return ("env", *variables, "sh", "-c", script, str(self._library))
+        variable = f"SYNC_DELAY_FILE={self._directory / name}"
+        return ("env", variable, "sh", "-c", script, str(self._library))
 
     def set(self, name: str, seconds: float) -> None:
         """Set the duration of each fsync, also of those under way."""
         other = self._directory / f"{name}.new"
         other.write_text(str(round(1000 * seconds)))
         other.rename(self._directory / name)
+
+    def fail(self, name: str, what: str, code: int) -> None:
+        """Set the errno of a kind of call, or 0 for none; sync_delay.c lists the kinds."""
+        (self._directory / f"{name}.{what}").write_text(str(code))
 
     def set_reads(self, name: str, seconds: float) -> None:
         """Set the duration of each read of a log."""
@@ -231,11 +234,6 @@ class SyncDelay:
 def _library() -> Path | None:
     places = (Path(place) / "faketime" / "libfaketimeMT.so.1" for place in _FAKETIME)
     return next((place for place in places if place.exists()), None)
-
-
-def missing_tracer() -> str | None:
-    """Return why this host cannot inject faults with strace, or None if it can."""
-    return lacking("strace") or _refusal(_trace_once)
 
 
 @cache
@@ -253,9 +251,3 @@ def _cut_once() -> None:
     with namespace.joined():
         namespace.cut("input")
         namespace.heal()
-
-
-@cache
-def _trace_once() -> None:
-    with subprocess.Popen(["sleep", "0.2"]) as traced:
-        run("strace", "-o", os.devnull, "-e", "trace=fdatasync", "-p", str(traced.pid))

@@ -20,7 +20,7 @@ async def test_a_hung_fsync_is_reported_everywhere(start_node: StartNode, tmp_pa
     delay, http = SyncDelay(tmp_path / "delay"), f"127.0.0.1:{free_port()}"
     node = await start_node("--http", http, wrapper=delay.wrapper("node"))
     async with client(node, timeout_s=60) as db:
-        for _ in range(50):  # The event loop then waits for the journal's fsyncs.
+        for _ in range(50):  # The journal is then in use, with asynchronous fsyncs.
             await db.publish(TOPIC, b"before")
         delay.set("node", 3600)
         async with trio.open_nursery() as nursery:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import os
 import shutil
 import signal
-import subprocess
 import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -17,14 +18,14 @@ import trio
 
 from chronosdb.client import connect
 from chronosdb.wal import DataDir
-from tests.process.faults_machine import Ext4, FakeClock, Namespace, SyncDelay, missing_tracer
+from tests.process.faults_machine import Ext4, FakeClock, Namespace, SyncDelay
 from tests.process.harness import NodeDied
 from tests.process.load.members import unreliable
 from tests.process.load.stage import Stage
 from tests.process.load.world import ORDERED, SHARED, TOPIC
 
-#: A loaded node must call fsync within this time, even under strace.
-_TRACED_S_MAX: Final = 30.0
+#: A loaded node must sync, and exit after the failure, within this time.
+_FAILED_S_MAX: Final = 30.0
 #: Time allowed for threads to finish their system calls after SIGSTOP.
 _STOPPED_S_MAX: Final = 30.0
 #: Time allowed for a new node to copy its replicas.
@@ -35,7 +36,7 @@ _ASIDE_S: Final = 10.0
 _SLOW_S: Final = 5.0
 _SHORTENED_BYTES_MIN: Final = 4096
 #: The faults that need a `SyncDelay`.
-SICK_DISK: Final = frozenset({"hang", "crawl", "crawl-all", "slow-reads"})
+SICK_DISK: Final = frozenset({"slow", "eio", "hang", "crawl", "crawl-all", "slow-reads"})
 
 
 async def _kill(stage: Stage) -> None:
@@ -98,6 +99,7 @@ async def _cut_power(stage: Stage) -> None:
     node.send(signal.SIGSTOP)
     if resumes := stage.rng.random() < 0.5:
         await _stopped(node.pid)
+        _finish_commit(ext4.where)
     ext4.cut_power()
     if resumes:
         node.send(signal.SIGCONT)
@@ -108,12 +110,20 @@ async def _cut_power(stage: Stage) -> None:
     await stage.start(name)
 
 
+def _finish_commit(root: Path) -> None:
+    """Make sure that an asynchronous fsync has done its work. A stopped process may have one."""
+    for path in root.glob("**/journal/*"):
+        with path.open("rb") as file:
+            os.fdatasync(file)
+
+
 async def _slow_disk(stage: Stage) -> None:
-    """Delay every fdatasync by up to 400 ms (root, strace)."""
-    delay_us = stage.rng.choice((20_000, 100_000, 400_000))
-    tracer = await _trace(stage.process(stage.victim()).pid, f"fdatasync:delay_enter={delay_us}")
+    """Delay every fsync by up to 400 ms (cc)."""
+    name, delay = stage.victim(), stage.cluster.sync_delay
+    assert delay is not None
+    delay.set(name, stage.rng.choice((0.02, 0.1, 0.4)))
     await trio.sleep(stage.rng.uniform(0.5, 4))
-    await _detach(tracer)
+    delay.set(name, 0)
 
 
 async def _hang_disk(stage: Stage) -> None:
@@ -251,16 +261,16 @@ async def _at_rest(stage: Stage) -> None:
 
 
 async def _fail_sync(stage: Stage) -> None:
-    """Fail an fdatasync; the node must exit with 1 (root, strace)."""
-    name = stage.victim()
-    node = stage.process(name)
-    tracer = await _trace(node.pid, "fdatasync:error=EIO:when=1", stderr=subprocess.PIPE)
-    await _injected(tracer)
-    # Under strace the node may be too slow to exit within the timeout.
-    await _detach(tracer)
-    if (code := await node.ended()) != 1:
+    """Fail a node's fdatasyncs; it must exit with 1 (cc)."""
+    name, faults = stage.victim(), stage.cluster.sync_delay
+    assert faults is not None
+    for kind in ("async", "fdatasync"):
+        faults.fail(name, kind, errno.EIO)
+    if (code := await stage.process(name).ended(_FAILED_S_MAX)) != 1:
         stage.problems.append(f"after a failed fsync {name} ended with {code}, not 1")
     await stage.crash(name, how="failed fsync")
+    for kind in ("async", "fdatasync"):
+        faults.fail(name, kind, 0)
     await stage.start(name)
 
 
@@ -384,7 +394,7 @@ FAULTS: Final = {
     "views": Fault(_delete_views),
     "pause": Fault(_pause, 2),
     "consumers": Fault(_bad_consumers),
-    "slow": Fault(_slow_disk, missing=missing_tracer),
+    "slow": Fault(_slow_disk, missing=SyncDelay.missing),
     "hang": Fault(_hang_disk, 0.5, missing=SyncDelay.missing, prepare=_all_well),
     "crawl": Fault(_crawl_disk, 0.5, missing=SyncDelay.missing, prepare=_all_well),
     "crawl-all": Fault(
@@ -393,7 +403,7 @@ FAULTS: Final = {
     "slow-reads": Fault(_slow_reads, 0.5, missing=SyncDelay.missing),
     "throttle": Fault(_throttle, 0.5),
     "short-log": Fault(_shorten_log, 0.5, cluster=False),
-    "eio": Fault(_fail_sync, missing=missing_tracer),
+    "eio": Fault(_fail_sync, missing=SyncDelay.missing),
     "power": Fault(_cut_power, 2, cluster=False, missing=Ext4.missing),
     "clock": Fault(_step_clock, cluster=False, missing=FakeClock.missing),
     "cut": Fault(_drop_packets, cluster=False, missing=Namespace.missing),
@@ -426,32 +436,3 @@ def _stands_still(pid: int) -> bool:
     except OSError:  # a thread has just ended
         return False
     return all(stat.rpartition(")")[2].split()[0] == "T" for stat in stats)
-
-
-async def _trace(pid: int, inject: str, stderr: int = subprocess.DEVNULL) -> trio.Process:
-    """Attach strace to a process to inject system call delays or errors."""
-    call = inject.partition(":")[0]
-    return await trio.lowlevel.open_process(
-        [
-            *("strace", "-f", "-qq", "-p", str(pid)),
-            *("-e", f"trace={call}", "-e", f"inject={inject}"),
-        ],
-        stderr=stderr,
-    )
-
-
-async def _injected(tracer: trio.Process) -> None:
-    """Wait until strace reports an injected error, or raise trio.TooSlowError."""
-    assert tracer.stderr is not None
-    told = b""
-    with trio.fail_after(_TRACED_S_MAX):
-        while b"INJECTED" not in told:
-            told += await tracer.stderr.receive_some()
-
-
-async def _detach(tracer: trio.Process) -> None:
-    if tracer.returncode is None:
-        tracer.send_signal(signal.SIGINT)
-    await tracer.wait()
-    if tracer.stderr is not None:
-        await tracer.stderr.aclose()
