@@ -353,6 +353,8 @@ class EventBatch:
 
     def one(self, i: int, due_ms: int) -> bytes:
         """Encode event `i` as a batch of its own, with the due time `due_ms`."""
+        if self.count == 1 and self.due[i] == due_ms:
+            return bytes(self.blob)
         ids, bodies, blob = self.id_ends, self.body_ends, self.blob
         lengths = self.payload_len[i], self.meta_len[i], self.key_len[i], self.id_len[i]
         head = HEAD_OF_ONE.pack(1, due_ms, *lengths, self.flags[i])

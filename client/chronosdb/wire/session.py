@@ -94,7 +94,12 @@ class Session:
             body = self._frames.next_frame()
             if body is None:
                 return None
-            message = self._decode_checked(body)
+            if len(body) > MAX_CONTROL_FRAME_BYTES:
+                _check_large(body)
+            try:
+                message = self._decode(body)
+            except UNREADABLE as error:
+                raise ProtocolError(f"not a message of this protocol: {error}") from None
             if self.state is not _OPEN or type(message) in _STEPS:
                 self._step(_PEER[self.role], message)
         except ProtocolError:
@@ -111,17 +116,6 @@ class Session:
     def progress(self) -> tuple[int, int]:
         """The bytes received of an incomplete message, and its length if that is known."""
         return self._frames.progress if self.state is _OPEN else (0, 0)
-
-    def _decode_checked(self, body: bytes) -> m.Message:
-        if len(body) > MAX_CONTROL_FRAME_BYTES and not _may_be_large(body):
-            raise ProtocolError(
-                f"received a message of {len(body)} bytes; only messages with columns (packed "
-                f"per-event arrays) may exceed {MAX_CONTROL_FRAME_BYTES} bytes"
-            )
-        try:
-            return self._decode(body)
-        except UNREADABLE as error:
-            raise ProtocolError(f"not a message of this protocol: {error}") from None
 
     def _step(self, sender: Role, message: m.Message) -> None:
         """Check that `message` is allowed now, and advance the state."""
@@ -152,9 +146,13 @@ class Session:
             self._frames.limit = MAX_FRAME_BYTES
 
 
-def _may_be_large(body: bytes) -> bool:
+def _check_large(body: bytes) -> None:
     # The second byte is the tag only after a one-byte array header, which all messages use. With a
     # longer header, a small message could pose as a large one.
     width = {0xCC: 1, 0xCD: 2}.get(body[1])  # From 128 on, a marker byte precedes it.
     tag = body[1] if width is None else int.from_bytes(body[2 : 2 + width])
-    return body[0] & 0xF0 == 0x90 and tag in m.LARGE_TAGS
+    if not (body[0] & 0xF0 == 0x90 and tag in m.LARGE_TAGS):
+        raise ProtocolError(
+            f"received a message of {len(body)} bytes; only messages with columns (packed "
+            f"per-event arrays) may exceed {MAX_CONTROL_FRAME_BYTES} bytes"
+        )

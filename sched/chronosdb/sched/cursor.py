@@ -71,7 +71,7 @@ class Cursor:
         assert 0 <= start < stop <= POSITION_MAX
         if stop <= self._low:
             return []
-        if start == self._low and not self._above:
+        if start == self._low and not self._above.count:
             self._low = stop
             return [(start, stop)]
         settled = self._above.add(max(start, self._low), stop)

@@ -169,8 +169,7 @@ class GroupQueue:
 
         While this is true, only retries are delivered.
         """
-        retrying = len(self._retries) if self._retries else 0
-        return retrying + len(self._parked) >= self.policy.max_waiting
+        return self._retries.count + self._parked.count >= self.policy.max_waiting
 
     @property
     def is_paused(self) -> bool:
@@ -242,7 +241,7 @@ class GroupQueue:
         deadline_ms = now_ms + (lease_ms or self.policy.ack_timeout_ms)
         fresh_end = 0 if self.is_full else end
         grants = []
-        if self._retries:
+        if self._retries.count:
             retries = self._retries.take(limit, end, now_ms)
             limit -= len(retries)
             for start, stop, lease in _coalesced(
@@ -447,14 +446,15 @@ class GroupQueue:
         """
         if self._departures:
             return 0
-        lease_ms, retry_ms = self._leases.next_deadline_ms(), self._retries.next_due_ms()
+        lease_ms = self._leases.next_deadline_ms()
+        retry_ms = self._retries.next_due_ms() if self._retries.count else None
         if lease_ms is None or retry_ms is None:
             return retry_ms if lease_ms is None else lease_ms
         return min(lease_ms, retry_ms)
 
     def has_work(self, end: int, now_ms: int) -> bool:
         """Tell whether a due retry or a new event is ready to be delivered."""
-        if self._retries and self._retries.has_due(end, now_ms):
+        if self._retries.count and self._retries.has_due(end, now_ms):
             return not self._departures
         return self._has_fresh(end) and not self.is_full and not self._departures
 
@@ -490,7 +490,7 @@ class GroupQueue:
     def _forget(self, start: int, stop: int) -> None:
         """Stop tracking the events numbered `[start, stop)` as leased, retrying or failed."""
         self._leases.settle(start, stop)
-        if self._retries:
+        if self._retries.count:
             self._retries.drop(start, stop)
         if self._parked:
             self._parked.remove(start, stop)

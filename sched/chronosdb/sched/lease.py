@@ -194,7 +194,7 @@ class LeaseTable:
 
     def next_deadline_ms(self) -> int | None:
         """Return the earliest lease deadline, if any."""
-        return self._earliest.min()
+        return self._earliest.min() if self._deadlines else None
 
     def in_flight(self, member: int) -> int:
         """Count the events that are leased to the consumer `member` and await its ack."""

@@ -20,20 +20,19 @@ class RetryQueue:
     due, even if the clock steps back.
     """
 
-    __slots__ = ("_due", "_waiting", "on_due")
+    __slots__ = ("_due", "_waiting", "count", "on_due")
 
     def __init__(self, retries: Mapping[int, Retry] | None = None) -> None:
         # Invariant: no position is in both.
         self._waiting = RetryTable(retries)
         self._due = RetryTable()
+        #: The number of retries.
+        self.count = len(self._waiting)
         #: Called with the retries that have just been found to be due.
         self.on_due: Callable[[RetryRows], None] | None = None
 
     def __len__(self) -> int:
-        return len(self._waiting) + len(self._due)
-
-    def __bool__(self) -> bool:
-        return bool(self._waiting.nbytes or self._due.nbytes)
+        return self.count
 
     def __contains__(self, position: int) -> bool:
         return position in self._waiting or position in self._due
@@ -72,11 +71,16 @@ class RetryQueue:
         """Queue the same retry for `count` consecutive events, which must not be queued yet."""
         assert position not in self
         self._waiting.put(position, position + count, retry)
+        self._recount()
 
     def drop(self, start: int, stop: int) -> None:
         """Remove the retries of the events numbered in `[start, stop)`."""
         self._waiting.drop(start, stop)
         self._due.drop(start, stop)
+        self._recount()
+
+    def _recount(self) -> None:
+        self.count = len(self._waiting) + len(self._due)
 
     def set_back(self, by_ms: int, latest_ms: int) -> RetryRows:
         """Subtract `by_ms` from the due time of retries, and return those that changed.
@@ -97,7 +101,9 @@ class RetryQueue:
 
         Only events with a sequence number below `end` are considered.
         """
-        return self._due.pop_first(limit, end) if limit and self.has_due(end, now_ms) else []
+        taken = self._due.pop_first(limit, end) if limit and self.has_due(end, now_ms) else []
+        self.count -= len(taken)
+        return taken
 
     def has_due(self, end: int, now_ms: int) -> bool:
         """Tell whether a retry is due for any event with a sequence number below `end`."""

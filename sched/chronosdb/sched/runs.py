@@ -89,18 +89,18 @@ class _Runs:
 class RunSet(_Runs):
     """A set of integers, stored and iterated as half-open ranges. Adjacent ranges are merged."""
 
-    __slots__ = ("_len",)
+    __slots__ = ("count",)
 
     def __init__(self, runs: Iterable[Run] = ()) -> None:
         super().__init__()
-        # Invariant: count(self).
-        self._len = 0
+        #: The number of integers in the set.
+        self.count = 0
         for start, stop in runs:
             self.add(start, stop)
 
     def __len__(self) -> int:
         """Count the integers in the set, not the ranges that store them."""
-        return self._len
+        return self.count
 
     def __iter__(self) -> Iterator[Run]:
         return zip(self._starts, self._stops, strict=True)
@@ -114,7 +114,7 @@ class RunSet(_Runs):
     def copy(self) -> RunSet:
         """Return an independent copy."""
         other = RunSet()
-        other._starts, other._stops, other._len = self._starts[:], self._stops[:], self._len
+        other._starts, other._stops, other.count = self._starts[:], self._stops[:], self.count
         return other
 
     def edges(self) -> NDArray[np.int64]:
@@ -134,7 +134,7 @@ class RunSet(_Runs):
         is_gap = stops[:-1] < starts[1:]
         self._starts = array("q", starts[np.append(True, is_gap)].tobytes())
         self._stops = array("q", stops[np.append(is_gap, True)].tobytes())
-        self._len += len(items)
+        self.count += len(items)
 
     def first(self) -> Run | None:
         """Return the lowest range of consecutive integers in the set, if any."""
@@ -153,27 +153,35 @@ class RunSet(_Runs):
         if first == last:
             self._starts.insert(first, start)
             self._stops.insert(first, stop)
-            self._len += stop - start
+            self.count += stop - start
+            return [(start, stop)]
+        if first + 1 == last and self._stops[first] == start:
+            self._stops[first] = stop
+            self.count += stop - start
             return [(start, stop)]
         added = self._gaps(first, last, start, stop)
         self._starts[first] = min(start, self._starts[first])
         self._stops[first] = max(stop, self._stops[last - 1])
         del self._starts[first + 1 : last], self._stops[first + 1 : last]
-        self._len += count(added)
+        self.count += count(added)
         return added
 
     def remove(self, start: int, stop: int) -> list[Run]:
         """Remove the integers in `[start, stop)`; return the subranges that were in the set."""
-        if not self._len:
+        if not self.count:
             return []
+        if start == self._starts[0] < stop < self._stops[0]:
+            self._starts[0] = stop
+            self.count -= stop - start
+            return [(start, stop)]
         if self._pop_exact(start, stop) is not None:
-            self._len -= stop - start
+            self.count -= stop - start
             return [(start, stop)]
         first, last = self._overlapping(start, stop)
         removed = self._clipped(first, last, start, stop)
         if removed:
             self._excise(first, last, start, stop)
-            self._len -= count(removed)
+            self.count -= count(removed)
         return removed
 
     def overlaps(self, start: int, stop: int) -> list[Run]:

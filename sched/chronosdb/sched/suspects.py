@@ -35,7 +35,7 @@ class Suspects:
         self._isolated = RunSet()
 
     def __bool__(self) -> bool:
-        return bool(self._suspected)
+        return self._suspected.count > 0
 
     def isolated(self) -> list[tuple[int, int]]:
         """Return the ranges of the isolated events."""
@@ -63,6 +63,6 @@ class Suspects:
 
     def clear(self, start: int, stop: int) -> None:
         """Stop suspecting the events numbered `[start, stop)`."""
-        if self._suspected:
+        if self._suspected.count:
             self._suspected.remove(start, stop)
             self._isolated.remove(start, stop)

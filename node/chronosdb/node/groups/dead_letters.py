@@ -17,7 +17,6 @@ import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from itertools import islice
 from typing import Final, TypeAlias
 
 from msgspec.structs import replace
@@ -210,7 +209,7 @@ async def _page(leader: Partition, position: int, limit: int) -> m.DeadLettersPa
         lease_ms=0,
         expiry=ExpiryFilter(None),
     )
-    [(frame, _, _)] = islice(frames, 1)
+    frame = next(iter(frames)).frame
     next_position = frame.positions.cast("q")[-1] + 1
     more = next_position if open_letters(leader, next_position) else None
     return m.DeadLettersPage(

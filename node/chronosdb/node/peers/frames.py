@@ -82,7 +82,7 @@ class Sealer:
     """Adds MACs to the outgoing frames of one connection, in order."""
 
     def __init__(self, key: bytes) -> None:
-        self._key = key
+        self._keyed = blake2b(key=key, digest_size=_MAC_BYTES)
         self._count = 0
 
     def seal(self, channel: int, body: bytes) -> bytes:
@@ -90,7 +90,7 @@ class Sealer:
         content = channel.to_bytes(_CHANNEL_BYTES, "big") + body
         length = len(content) + _MAC_BYTES
         assert length <= FRAME_BYTES_MAX, length
-        mac = _mac(self._key, self._count, content)
+        mac = _mac(self._keyed, self._count, content)
         self._count += 1
         return length.to_bytes(_LENGTH_BYTES, "big") + content + mac
 
@@ -99,7 +99,7 @@ class Opener:
     """Verifies the incoming frames of one connection, in order."""
 
     def __init__(self, key: bytes) -> None:
-        self._key = key
+        self._keyed = blake2b(key=key, digest_size=_MAC_BYTES)
         self._count = 0
 
     def open(self, frame: bytes) -> tuple[int, bytes]:
@@ -110,13 +110,14 @@ class Opener:
         """
         content, mac = frame[:-_MAC_BYTES], frame[-_MAC_BYTES:]
         if len(frame) < _CHANNEL_BYTES + _MAC_BYTES or not hmac.compare_digest(
-            mac, _mac(self._key, self._count, content)
+            mac, _mac(self._keyed, self._count, content)
         ):
             raise BadFrame("frame authentication failed")
         self._count += 1
         return content[0], content[_CHANNEL_BYTES:]
 
 
-def _mac(key: bytes, count: int, content: bytes) -> bytes:
-    sequence = count.to_bytes(8, "big")
-    return blake2b(sequence + content, key=key, digest_size=_MAC_BYTES).digest()
+def _mac(keyed: blake2b, count: int, content: bytes) -> bytes:
+    sequence, state = count.to_bytes(8, "big"), keyed.copy()
+    state.update(sequence + content)
+    return state.digest()

@@ -385,7 +385,7 @@ class Dispatcher:
             return True
         if group.gate is not None:
             group.gate.review()
-        if queue.leased and (len(group.members) > 1 or group.former):
+        if (len(group.members) > 1 or group.former) and queue.leased:
             self._reclaim(group, now_ms)
         else:
             group.reclaimer.due_ms = None
@@ -428,7 +428,7 @@ class Dispatcher:
 
     def _has_caught_up_reader(self) -> bool:
         """Tell whether a reader is expected, or a consumer group has members and no backlog."""
-        if trio.current_time() < self._reader_until_s and self._nursery and not self._stopping:
+        if self._env.clock.now_s() < self._reader_until_s and self._nursery and not self._stopping:
             return True
         end = self._committer.end_position
         groups = () if self._stopping or self._nursery is None else self._active.values()

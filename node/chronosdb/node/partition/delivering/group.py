@@ -24,7 +24,6 @@ from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
 from chronosdb.sched import (
     Failure,
     GroupQueue,
-    KeyedQueue,
     RetryPolicy,
     RetryRows,
 )
@@ -97,11 +96,6 @@ class Group:
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
     reclaimer: Reclaimer = field(default_factory=Reclaimer)
-
-    @property
-    def keyed(self) -> bool:
-        """Whether each event waits for the earlier events of its key."""
-        return isinstance(self.queue, KeyedQueue)
 
     @property
     def has_letter_backlog(self) -> bool:
@@ -246,7 +240,7 @@ class Group:
         end = self.host.committer.end_position if self.is_recovered else 0
         acked = self._acked(runs if self._is_current(since_ms) else (), end, member)
         # Other events wait for the commit of a keyed group's ack.
-        self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.keyed)
+        self._settle(acked, SettleReason.ACKED, outcome, awaited=awaited or self.mode == "keyed")
 
     def holds(self, member: Member, leases: Iterable[tuple[int, int, int]], since_ms: int) -> bool:
         """Tell whether a member holds all these (start, stop, attempt) leases.
@@ -364,10 +358,13 @@ class Group:
     def _acked(self, runs: Iterable[Run], end: int, member: int | None = None) -> list[Run]:
         """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
         fired = self.host.committer.end_position
-        known = [(start, min(stop, fired)) for start, stop in runs if start < fired]
         if self.queue.is_full or self.former or self.gate is not None:
             self.host.wake()  # The acks may unpause the group.
-        return [new for start, stop in known for new in self.queue.ack(start, stop, end, member)]
+        acked: list[Run] = []
+        for start, stop in list(iter(runs)):  # They may be a view of the queue.
+            if start < fired:
+                acked += self.queue.ack(start, min(stop, fired), end, member)
+        return acked
 
     def _settle(
         self, runs: Sequence[Run], reason: SettleReason, outcome: Outcome, *, awaited: bool = True
@@ -389,7 +386,7 @@ class Group:
     def _commit(self, runs: Iterable[Run]) -> None:
         for start, stop in runs:
             self.queue.commit(start, stop)
-        if self.keyed:
+        if self.mode == "keyed":
             self.host.wake()
 
     def _failed(self, failures: Sequence[Failure], cause: Cause, outcome: Outcome) -> None:

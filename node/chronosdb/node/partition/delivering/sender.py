@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
+from operator import attrgetter
 from typing import Final
 
 from chronosdb.node.partition.delivering.group import Group
@@ -20,7 +21,6 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.sched import (
-    LookAheadQueue,
     RunSet,
 )
 from chronosdb.wal import WalError
@@ -37,6 +37,8 @@ _GAPS_PER_TURN: Final = 512
 #: A group that has passed over this many events, a few at a time, sweeps the next ones together.
 _SWEEP_AFTER: Final = 16
 _SWEEP_EVENTS: Final = 1024
+_start_of: Final = attrgetter("start")
+_stop_of: Final = attrgetter("stop")
 
 
 class Sender:
@@ -66,13 +68,10 @@ class Sender:
 
         Return True if sending stopped early to give other groups a turn.
         """
-        is_shut = group.has_letter_backlog or group.name in self.held
-        end = 0 if is_shut else self._committer.end_position
-        end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
+        end = self._ready_end(group)
         # A clock that was set back must not make expired events live.
         log_ms = max(now_ms, self._committer.last_ts_ms)
         taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP
-        self._read_keys(group, end)
         while not group.is_sweeping and group.queue.has_work(end, now_ms):
             member = None if group.reader.waiting else group.next_member()
             if member is None:
@@ -86,7 +85,7 @@ class Sender:
             grants = group.queue.take(
                 member.id, limit, end, now_ms, buffered=member.cooperative, lease_ms=lease_ms
             )
-            upto = sum(grant.stop - grant.start for grant in grants)
+            upto = sum(map(_stop_of, grants)) - sum(map(_start_of, grants))
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now_ms)
                 group.turn -= 1  # The member keeps its turn.
@@ -101,10 +100,10 @@ class Sender:
                 since_ms=group.saved.since_ms,
                 expiry=expiry,
             )
-            for frame, due_ms, handled in frames:
-                group.send(member, frame, len(due_ms))
-                self._counters.sent(frame, due_ms)
-                if handled < upto and not member.capacity():
+            for one in frames:
+                group.send(member, one.frame, len(one.due_ms))
+                self._counters.sent(one.frame, one.due_ms)
+                if (handled := one.upto) < upto and not member.capacity():
                     # Bound the bytes in flight to a client, however large the events are.
                     break
             else:
@@ -115,7 +114,7 @@ class Sender:
             taken += upto + _SLICE_COST * len(loaded.slices)
             if expiry.expired or expiry.skipped:
                 self._pass_over(group, positions_of(grants)[:upto].tolist(), expiry, limit, end)
-            if isinstance(group.queue, LookAheadQueue):
+            if isinstance(group.reader, KeyedReader):
                 group.host.wake()  # There is room for more keys.
         group.reader.release()
         return False
@@ -132,11 +131,18 @@ class Sender:
         # A part for each member, so that one does not buffer the events that others could start.
         return -(-admitted // len(group.members))
 
-    def _read_keys(self, group: Group, end: int) -> None:
-        """Read the next keys of a keyed or fair group, and come back for more in a later turn."""
-        reader, first = group.reader, self._state.first_position
-        if isinstance(reader, KeyedReader) and group.members and reader.read_keys(first, end):
-            group.host.wake()
+    def _ready_end(self, group: Group) -> int:
+        """Return the position at which a group's deliveries must stop for now."""
+        is_shut = group.has_letter_backlog or group.name in self.held
+        end = 0 if is_shut else self._committer.end_position
+        end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
+        if (
+            isinstance(reader := group.reader, KeyedReader)
+            and group.members
+            and reader.read_keys(self._state.first_position, end)
+        ):
+            group.host.wake()  # A later turn reads more keys.
+        return end
 
     def _skip_compacted(self, group: Group, end: int) -> int:
         """Settle the next positions that compaction has removed; return where deliveries must stop."""

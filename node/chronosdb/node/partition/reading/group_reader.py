@@ -8,6 +8,7 @@ due.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
+from operator import attrgetter
 from typing import Final
 
 import numpy as np
@@ -26,6 +27,7 @@ from chronosdb.wal import WalError
 _WINDOW_MIN: Final = 1024
 #: A backlog whose deliveries come from more cached records than this is faster from the index.
 _SCATTERED: Final = 64
+_run_of: Final = attrgetter("start", "stop")
 
 #: Runs a read in a task, and has `find` called again afterwards.
 Spawn = Callable[[Callable[[], Awaitable[None]]], None]
@@ -62,8 +64,9 @@ class GroupReader:
 
     def release(self) -> None:
         """Free the events that were read ahead for this group."""
-        self._backlog.clear()
-        self._retries.clear()
+        if self._backlog.pages or self._retries.pages:
+            self._backlog.clear()
+            self._retries.clear()
 
     def find(self, grants: Sequence[Grant], end: int) -> Loaded | None:
         """Return the first events of a planned delivery, as many as are in memory.
@@ -77,13 +80,14 @@ class GroupReader:
         first = grants[0]
         scattered = self._scattered(grants)
         buffer = self._retries if scattered else self._backlog
-        found = _buffered(buffer, grants) or self._cached(grants)
+        found = (buffer.pages and _buffered(buffer, grants)) or self._cached(grants)
         if not scattered:
             self._position = first.start
         if found is not None:
             if not scattered and (buffer.pages or len(found.slices) > _SCATTERED):
                 self._read_ahead(end)
-            return Loaded(found.due, self._fetcher.shown(found.due.offsets, found.slices))
+            found.slices = self._fetcher.shown(found.due.offsets, found.slices)
+            return found
         failure, self._failure = self._failure, None
         if failure is not None and failure[0] == first.start:
             raise failure[1]
@@ -101,8 +105,8 @@ class GroupReader:
         return [grant for grant in grants if grant.attempt > 1] if grants[0].attempt > 1 else []
 
     def _cached(self, grants: Sequence[Grant]) -> Loaded | None:
-        due = self._fetcher.cached.fired((grant.start, grant.stop) for grant in grants)
-        slices = self._prefetcher.slices(due) if due.size else []
+        due = self._fetcher.cached.fired(list(map(_run_of, grants)))
+        slices = self._prefetcher.slices(due) if len(due.offsets) else []
         return Loaded(due, slices) if slices else None
 
     def _read_ahead(self, end: int) -> None:

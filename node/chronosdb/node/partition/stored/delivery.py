@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 import numpy as np
+from msgspec import Struct
 
 from chronosdb.node.partition.stored.due import Due, Int64s
 from chronosdb.node.partition.stored.expiry import ExpiryFilter
@@ -25,7 +26,7 @@ _ONE: Final = struct.Struct("<qqqH")
 _Piece = tuple[int, Slice]
 
 
-class Loaded(NamedTuple):
+class Loaded(Struct):
     """The events of a planned delivery that are already in memory and can be sent now."""
 
     #: The offsets and due times of at least these events.
@@ -33,7 +34,7 @@ class Loaded(NamedTuple):
     slices: list[Slice]
 
 
-class Delivery(NamedTuple):
+class Delivery(Struct):
     """One frame of events to send to a consumer, with bookkeeping data for the sender."""
 
     frame: Deliver
