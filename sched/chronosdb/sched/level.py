@@ -31,8 +31,8 @@ Packed: TypeAlias = bytes | bytearray | memoryview
 
 def unpacked(timers: Packed) -> tuple[NDArray[np.int64], NDArray[np.int64]]:
     """Return the due times and keys of packed timers, without copying."""
-    due_ms, keys = np.frombuffer(timers, dtype=np.int64).reshape(-1, 2).T
-    return due_ms, keys
+    flat = np.frombuffer(timers, np.int64)
+    return flat[::2], flat[1::2]
 
 
 def slot_bits(slots: int) -> int:
@@ -135,17 +135,19 @@ class Level:
         for slot in range(first, stop):
             if count >= limit:
                 break
+            first_ms = start_ms + (slot << self.shift)
             if (ring := self._rings.get(slot)) is not None:
-                ring_ms = start_ms + (slot << self.shift)
-                count += ring.peek_into(found, span_ms, ring_ms, limit - count)
+                count += ring.peek_into(found, span_ms, first_ms, limit - count)
             if (tail := self._tails.get(slot)) is None:
                 continue
-            if self.shift:
+            if not self.shift:
+                found.append(bytes(tail[: (limit - count) * TIMER_BYTES]))
+            elif span_ms.start <= first_ms <= span_ms.stop - (1 << self.shift):
+                found.append(bytes(tail))
+            else:
                 timers = np.frombuffer(tail, dtype=np.int64).reshape(-1, 2)
                 inside = (timers[:, 0] >= span_ms.start) & (timers[:, 0] < span_ms.stop)
                 found.append(timers.compress(inside, axis=0).tobytes())
-            else:
-                found.append(bytes(tail[: (limit - count) * TIMER_BYTES]))
             count += len(found[-1]) // TIMER_BYTES
         return count
 

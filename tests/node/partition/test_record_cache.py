@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import tracemalloc
 
 import numpy as np
@@ -75,3 +76,15 @@ def test_the_limit_includes_the_object_overhead_of_small_records():
     finally:
         tracemalloc.stop()
     assert taken < 1.5 * (1 << 20)
+
+
+def test_small_records_leave_nothing_for_the_garbage_collector_to_scan():
+    cached = CachedRecords(RecordCache(1 << 24), FIRST.log_id)
+    before = len(gc.get_objects())
+    for offset in range(2000):
+        blob = encode_batch([event(f"e{offset}", 1 << 40)])
+        cached.remember(Stored(EventBatch(blob), offset, 5), len(blob))
+        cached.remember(fired(offset, 1), 16)
+    assert len(gc.get_objects()) - before < 200
+    found = cached.stored(7)
+    assert (found.batch.ids(), found.start, found.published_ms) == ([b"e7"], 7, 5)

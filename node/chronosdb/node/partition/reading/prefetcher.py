@@ -22,8 +22,9 @@ from chronosdb.node.runtime.clock import Clock
 from chronosdb.wal import WalError
 
 #: One read covers up to `_SPAN_MS` of due times, and begins `_LEAD_MS` before the first of them.
+#: It ends at a multiple of that, as the wheel's slots do, so that these need no filtering.
 _LEAD_MS: Final = 2000
-_SPAN_MS: Final = 1000
+_SPAN_MS: Final = 1024
 #: A page is kept this long after its last event was due.
 _KEEP_MS: Final = 250
 #: The checks of all partitions share turns at this interval.
@@ -66,7 +67,7 @@ class Prefetcher:
         self._until_ms = 0
         #: Whether `wake` has nothing to add: a check is imminent, a read is running, or it is closed.
         self._is_awake = False
-        #: Whether a commit since the last check has asked for another.
+        #: Whether a check is scheduled that no commit could make necessary any sooner.
         self._is_notified = False
 
     def committed(self) -> None:
@@ -115,9 +116,9 @@ class Prefetcher:
         next_ms = self._timers.next_wakeup_ms() if self._is_wanted() else None
         start_ms = None if next_ms is None else max(next_ms, self._until_ms, now_ms)
         while start_ms is not None and start_ms - _LEAD_MS <= now_ms and (limit := self._limit()):
-            self._until_ms = start_ms + _SPAN_MS
+            self._until_ms = start_ms - start_ms % _SPAN_MS + _SPAN_MS
             due = self._timers.upcoming(start_ms, self._until_ms, limit)
-            if due.size > _FEW or not all(map(cached.stored, due.offsets.tolist())):
+            if due.size > _FEW or not cached.has_all(due.offsets.tolist()):
                 self._is_awake = True
                 self._agenda.cancel(self._check)
                 self._spawn(partial(self._load, due, start_ms, limit))
@@ -127,6 +128,7 @@ class Prefetcher:
         if self._buffer.pages:
             self.wake()
         elif start_ms is not None:
+            self._is_notified = start_ms == self._until_ms
             self._agenda.after(start_ms - _LEAD_MS - now_ms, self._check, _TICK_MS)
 
     def _drop_outdated(self, now_ms: int) -> None:

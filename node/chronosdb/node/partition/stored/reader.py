@@ -10,15 +10,17 @@ from bisect import bisect_left, bisect_right, insort
 from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from itertools import repeat
 from math import inf
 from typing import Final, NamedTuple
 
 import numpy as np
+from msgspec import Struct
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.carry_index import CarryIndex
-from chronosdb.node.partition.stored.due import Due, joined
+from chronosdb.node.partition.stored.due import FEW, Due, Int64s, joined
 from chronosdb.node.partition.stored.keep import Rows
 from chronosdb.node.partition.stored.kept_index import KeptIndex
 from chronosdb.node.partition.stored.page import Page, streaks
@@ -27,7 +29,7 @@ from chronosdb.wal import CorruptRecord, Log, OutOfRange, Record
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 
 
-class Stored(NamedTuple):
+class Stored(Struct, frozen=True):
     """A decoded log record that stores one batch of published events."""
 
     batch: EventBatch
@@ -53,7 +55,7 @@ class Stored(NamedTuple):
         return dict(zip(self.batch.ids(), range(self.start, self.stop), strict=True))
 
 
-class Fired(NamedTuple):
+class Fired(Struct, frozen=True):
     """A decoded FIRE record: fired events, at consecutive delivery positions from `start`."""
 
     due: Due
@@ -64,7 +66,7 @@ class Fired(NamedTuple):
     @property
     def stop(self) -> int:
         """The sequence number, in delivery order, that follows this record's last event."""
-        return self.start + self.due.size
+        return self.start + len(self.due.offsets)
 
 
 class Slice(NamedTuple):
@@ -95,7 +97,7 @@ def page_of(slices: Sequence[Slice]) -> Page:
 #: The records of one kind in one log.
 CacheKey = tuple[bytes, Kind]
 
-#: The memory of a decoded record besides its body. For single events that is nearly all of it.
+#: The most memory that a cached record takes besides its body.
 _STORED_BYTES: Final = 2048
 _FIRED_BYTES: Final = 512
 #: A reader offers this much of the records that it read last to the cache.
@@ -110,10 +112,27 @@ _NO_OFFSET: Final = 2**62
 _REMOVED_MAX: Final = 1024
 
 
+class _Entry(Struct, frozen=True, gc=False):
+    """A cached record. It refers to nothing that could refer back to it.
+
+    Small records add no object that the garbage collector tracks. A full cache frees as many objects
+    as it creates, so those would pile up unnoticed, and then take tens of milliseconds to scan.
+    """
+
+    cache_key: CacheKey
+    start: int
+    stop: int
+    time_ms: int
+    nbytes: int
+    #: A PUBLISH record, or only its encoded events if they are few; or a FIRE record's offsets.
+    content: Stored | bytes | Int64s
+    due_ms: Int64s | None = None
+
+
 class RecordCache:
     """Decoded records of all partitions of a node, at most `limit_bytes`; the oldest leaves first.
 
-    Only the event loop changes the cache. Any thread may call `find`.
+    Only the event loop changes the cache. Any thread may call `find` and `entry`.
     """
 
     def __init__(self, limit_bytes: int) -> None:
@@ -121,28 +140,54 @@ class RecordCache:
         self._size = 0
         #: The part of the limit that holds pages instead of records.
         self.lent = 0
-        #: Oldest first. Invariant: its keys are the `_starts`.
-        self._entries: OrderedDict[tuple[CacheKey, int], tuple[Stored | Fired, int]] = OrderedDict()
-        #: The first offset (or position) of each record here, in order.
-        self._starts: dict[CacheKey, list[int]] = {}
+        #: By identity, oldest first. Invariant: these are the entries on the shelves.
+        self._entries: OrderedDict[int, _Entry] = OrderedDict()
+        #: The first offsets (or positions) of a log's records, in order, and the record of each.
+        self._shelves: dict[CacheKey, tuple[list[int], dict[int, _Entry]]] = {}
 
-    def find(self, cache_key: CacheKey, at: int) -> Stored | Fired | None:
-        """Return the cached record that holds event offset or delivery position `at`, if any."""
-        starts = self._starts.get(cache_key, ())
+    def entry(self, cache_key: CacheKey, at: int) -> _Entry | None:
+        """Return the entry that holds event offset or delivery position `at`, if any."""
         try:
-            value, _ = self._entries[cache_key, starts[bisect_right(starts, at) - 1]]
+            starts, entries = self._shelves[cache_key]
+            entry = entries.get(at) or entries[starts[bisect_right(starts, at) - 1]]
         except LookupError:  # the shelf is empty, or the event loop has just changed it
             return None
-        return value if value.start <= at < value.stop else None
+        return entry if entry.start <= at < entry.stop else None
+
+    def find(self, cache_key: CacheKey, at: int) -> Stored | Fired | None:
+        """Return the record of `entry`."""
+        if (entry := self.entry(cache_key, at)) is None:
+            return None
+        if isinstance(content := entry.content, Stored):
+            return content
+        if isinstance(content, bytes):
+            return Stored(EventBatch(content), entry.start, entry.time_ms)
+        assert entry.due_ms is not None
+        return Fired(Due(entry.due_ms, content), entry.start, entry.time_ms)
 
     def put(self, cache_key: CacheKey, value: Stored | Fired, nbytes: int) -> None:
         """Add a record to the cache, evicting the oldest ones if the cache is full."""
-        if (cache_key, value.start) in self._entries:
+        starts, entries = self._shelves.get(cache_key) or self._shelves.setdefault(
+            cache_key, ([], {})
+        )
+        if (start := value.start) in entries:
             return
-        self._entries[cache_key, value.start] = (value, nbytes)
-        insort(self._starts.setdefault(cache_key, []), value.start)
+        if isinstance(value, Fired):
+            due_ms, offsets = value.due
+            stop = start + len(offsets)
+            entry = _Entry(cache_key, start, stop, value.fired_ms, nbytes, offsets, due_ms)
+        else:
+            batch = value.batch
+            is_small = batch.count <= FEW and len(batch.blob) < _SMALL_BYTES
+            content = bytes(batch.blob) if is_small else value
+            entry = _Entry(
+                cache_key, start, start + batch.count, value.published_ms, nbytes, content
+            )
+        self._entries[id(entry)] = entries[start] = entry
+        insort(starts, start)
         self._size += nbytes
-        self._evict()
+        if self._size + self.lent > self._limit:
+            self._evict()
 
     def lend(self, nbytes: int) -> None:
         """Shrink the cache's capacity by `nbytes`, so that read buffers can use that memory.
@@ -155,17 +200,16 @@ class RecordCache:
     def forget(self, log_id: bytes) -> None:
         """Drop all cached records of one log, because that log may have been replaced."""
         for kind in Kind:
-            cache_key = (log_id, kind)
-            for start in self._starts.pop(cache_key, ()):
-                _, nbytes = self._entries.pop((cache_key, start))
-                self._size -= nbytes
+            for entry in self._shelves.pop((log_id, kind), ([], {}))[1].values():
+                del self._entries[id(entry)]
+                self._size -= entry.nbytes
 
     def _evict(self) -> None:
         while self._size + self.lent > self._limit and len(self._entries) > 1:
-            (cache_key, start), (_, nbytes) = self._entries.popitem(last=False)
-            starts = self._starts[cache_key]
-            del starts[bisect_left(starts, start)]
-            self._size -= nbytes
+            _, entry = self._entries.popitem(last=False)
+            starts, entries = self._shelves[entry.cache_key]
+            del starts[bisect_left(starts, entry.start)], entries[entry.start]
+            self._size -= entry.nbytes
 
 
 class CachedRecords:
@@ -189,6 +233,10 @@ class CachedRecords:
         assert not isinstance(found, Fired)
         return found
 
+    def has_all(self, offsets: list[int]) -> bool:
+        """Tell whether the events at `offsets` are all cached."""
+        return all(map(self._cache.entry, repeat(self._events), offsets))
+
     def fire(self, position: int) -> Fired | None:
         """Return the cached log record that fired an event (made it deliverable), or None.
 
@@ -200,8 +248,9 @@ class CachedRecords:
 
     def event(self, offset: int) -> Slice | None:
         """Return the event at `offset`, or None if its record is not cached."""
-        stored = self.stored(offset)
-        return stored and Slice(stored, offset - stored.start, offset - stored.start + 1)
+        if (stored := self.stored(offset)) is None:
+            return None
+        return Slice(stored, offset - stored.start, offset - stored.start + 1)
 
     def slices(self, offsets: list[int]) -> list[Slice]:
         """Return the events at `offsets`, up to the first that is not cached."""
@@ -209,11 +258,15 @@ class CachedRecords:
             return [one] if (one := self.event(offsets[0])) else []
         return list(_slices(self.stored, offsets))
 
-    def fired(self, runs: Iterable[Run]) -> Due:
+    def fired(self, runs: Sequence[Run]) -> Due:
         """Look up the offsets and due times of fired (deliverable) events in the cache.
 
         `runs` gives ranges of sequence numbers in delivery order. Stop at the first cache miss.
         """
+        one = self._cache.entry(self._fires, runs[0][0]) if len(runs) == 1 else None
+        if one is not None and (one.start, one.stop) == runs[0]:
+            assert one.due_ms is not None and isinstance(one.content, np.ndarray)  # noqa: PT018
+            return Due(one.due_ms, one.content)
         return joined(list(_dues(self.fire, runs)))
 
 
@@ -385,14 +438,16 @@ def _holds(record: Record, kind: Kind) -> bool:
 
 
 def _slices(find: Callable[[int], Stored | None], offsets: list[int]) -> Iterator[Slice]:
+    stored, start, limit = None, 0, 0
     for first, after in streaks(offsets):
         offset = offsets[first]
         end = offset + after - first
         while offset < end:
-            if (stored := find(offset)) is None:
-                return
-            start = stored.start
-            stop = min(end, start + stored.batch.count)
+            if stored is None or not start <= offset < limit:
+                if (stored := find(offset)) is None:
+                    return
+                start, limit = stored.start, stored.start + stored.batch.count
+            stop = min(end, limit)
             yield Slice(stored, offset - start, stop - start)
             offset = stop
 

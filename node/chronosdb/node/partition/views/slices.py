@@ -202,21 +202,35 @@ class _Runs:
 
     def __init__(self) -> None:
         self._added: list[Due] = []
+        #: The newest due times and offsets. As arrays, single timers would take 50 times the memory.
+        self._due_ms, self._offsets = bytearray(), bytearray()
         # Invariant: each run is sorted by time and more than twice as long as the next.
         self._runs: list[Due] = []
 
     def __bool__(self) -> bool:
-        return bool(self._added or self._runs)
+        return bool(self._offsets or self._added or self._runs)
 
     def add(self, due: Due) -> None:
-        self._added.append(due)
+        self._due_ms += due.due_ms.tobytes()
+        self._offsets += due.offsets.tobytes()
+
+    def _unpack(self) -> None:
+        if self._offsets:
+            columns, self._due_ms, self._offsets = (
+                (self._due_ms, self._offsets),
+                bytearray(),
+                bytearray(),
+            )
+            self._added.append(Due(*(np.frombuffer(column, np.int64) for column in columns)))
 
     def parts(self) -> list[Due]:
         """Return all timers without sorting them."""
+        self._unpack()
         return [*self._runs, *self._added]
 
     def ordered(self) -> list[Due]:
         """Return all timers as a few arrays, each sorted by due time."""
+        self._unpack()
         if self._added:
             run = _by_time(joined(self._added))
             self._added.clear()
