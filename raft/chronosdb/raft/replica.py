@@ -177,6 +177,11 @@ class Replica:
         if refusal is not None:
             raise refusal
 
+    @property
+    def tick_due_s(self) -> float:
+        """The time after which `tick` has work even without new input."""
+        return self._core.due_s
+
     def tick(self) -> None:
         """Do all pending work, then invoke result callbacks, whose exceptions propagate.
 

@@ -34,7 +34,7 @@ class Metadata:
 
 
 class Calls:
-    def serve(self, name: str, method: object) -> None:
+    def serve_without_task(self, name: str, method: object) -> None:
         pass
 
 

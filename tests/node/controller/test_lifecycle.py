@@ -10,7 +10,6 @@ from trio.testing import MockClock
 from chronosdb.node.controller.lifecycle import HeartbeatSender
 from chronosdb.node.controller.messages import REFUSED_MAX, Heartbeat, HeartbeatResponse
 from chronosdb.node.controller.options import ControllerOptions
-from chronosdb.node.peers.rpc import RpcFailed
 from chronosdb.node.replication.messages import decode, encode
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
@@ -57,17 +56,26 @@ class Calls:
         #: Requests fail once this reaches zero.
         self.answers_left = 1_000
         self.applied_index = 0
+        self._waiting = {}
 
-    async def request(self, peer: str, method: str, body: bytes) -> bytes:
+    def call(self, peer, method, body, on_response):
         assert (peer, method) == ("b", "heartbeat")
         self.beats.append(decode(body, Heartbeat))
+        self._waiting[number := len(self.beats)] = on_response
+        trio.lowlevel.spawn_system_task(self._respond, number)
+        return number
+
+    def abandon(self, number):
+        self._waiting.pop(number)(None)
+
+    async def _respond(self, number):
         await trio.sleep(self.delay_s)
         now_ms = round(1000 * trio.current_time()) + self.ahead_ms
         await trio.sleep(self.delay_s)
         self.answers_left -= 1
-        if self.answers_left < 0:
-            raise RpcFailed("cut off")
-        return encode(HeartbeatResponse(OPTIONS.lease_ms, now_ms, "", self.applied_index))
+        body = encode(HeartbeatResponse(OPTIONS.lease_ms, now_ms, "", self.applied_index))
+        if number in self._waiting:
+            self._waiting.pop(number)(body if self.answers_left >= 0 else None)
 
 
 def _heartbeats(calls: Calls, machine: Machine | None = None) -> HeartbeatSender:

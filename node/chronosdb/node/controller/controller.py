@@ -36,7 +36,7 @@ from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.reassigner import Reassigner
 from chronosdb.node.controller.slow_disks import SlowDisks
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.rpc import RpcEndpoint
+from chronosdb.node.peers.rpc import Respond, RpcEndpoint
 from chronosdb.node.replication.messages import (
     BadMessage,
     FenceRequest,
@@ -47,6 +47,7 @@ from chronosdb.node.replication.messages import (
 )
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import NodeState, SetNodeState
 
 logger = logging.getLogger(__name__)
@@ -134,7 +135,7 @@ class Controller:
         self._seen: object = None
         #: The start time of each partition's last election, if recent or unresolved.
         self._held_s: dict[Key, float] = {}
-        calls.serve("heartbeat", self._serve_heartbeat)
+        calls.serve_without_task("heartbeat", self._serve_heartbeat)
 
     def hold(self, replicas: LocalReplicas) -> None:
         """Keep references to this node's replica operations, so that calling them needs no RPC.
@@ -274,14 +275,15 @@ class Controller:
             nursery.start_soon(self._reassigner.run)
             while True:
                 await self._run_round()
-                with trio.move_on_after(_ROUND_S):
-                    await self._wake.wait()
-                    await trio.sleep(_GATHER_S)
+                due_s = next_tick_s(_ROUND_S) if self._leads else inf
+                await wait_until(due_s, self._wake)
+                if (now_s := trio.current_time()) < due_s:
+                    await wait_until(min(due_s, now_s + _GATHER_S))
 
     async def _notice_stalls(self) -> None:
         while True:
             self._exclude_stall()
-            await trio.sleep(_ROUND_S)
+            await wait_until(next_tick_s(_ROUND_S))
 
     def _exclude_stall(self) -> None:
         awaited_s, now_s = self._ran_s + _ROUND_S, trio.current_time()
@@ -309,8 +311,10 @@ class Controller:
             return
         self._exclude_stall()
         self._check_clocks()
-        await self._mark(self.eligibility)
         eligibility = self.eligibility
+        if eligibility.lost or eligibility.back or eligibility.found:
+            await self._mark(eligibility)
+            eligibility = self.eligibility
         self._forget_refusals()
         await self._elect_leaders(eligibility)
 
@@ -406,10 +410,10 @@ class Controller:
             }
             self._refused = {k: e for k, e in self._refused.items() if epochs.get(k, inf) <= e}
 
-    async def _serve_heartbeat(self, peer: str, body: bytes) -> bytes:
-        await trio.lowlevel.checkpoint()
+    def _serve_heartbeat(self, peer: str, body: bytes, respond: Respond) -> None:
         try:
-            return encode(self.record_heartbeat(peer, decode(body, Heartbeat)))
+            response = self.record_heartbeat(peer, decode(body, Heartbeat))
         except BadMessage as error:
             logger.warning("node %s sent an invalid heartbeat: %s", peer, error)
-            return encode(HeartbeatResponse(0, self._env.clock.now_ms(), "invalid heartbeat"))
+            response = HeartbeatResponse(0, self._env.clock.now_ms(), "invalid heartbeat")
+        respond(encode(response))

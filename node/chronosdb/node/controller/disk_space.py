@@ -10,8 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Final
 
-import trio
-
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.wal import Disk
 
 logger = logging.getLogger(__name__)
@@ -40,7 +39,7 @@ class DiskSpaceMonitor:
         """Check the free space periodically, until cancelled."""
         while True:
             self._run_round()
-            await trio.sleep(_POLL_S)
+            await wait_until(next_tick_s(_POLL_S))
 
     def _run_round(self) -> None:
         free = self._disk.free_bytes(self._directory)

@@ -18,10 +18,11 @@ from chronosdb.node.controller.messages import (
 )
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.metadata.metadata import Metadata
-from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
+from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.messages import BadMessage, decode, encode
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.ticks import wait_until
 from chronosdb.raft import NodeState, RegisterIncarnation
 from chronosdb.wire.errors import ChronosError
 
@@ -90,7 +91,8 @@ class HeartbeatSender:
         self._readings: dict[str, ClockReading] = {}
         #: The send time of the first unanswered heartbeat to each node.
         self._requested_s: dict[str, float] = {}
-        self._unanswered: dict[str, int] = {}
+        #: For each node, the requests that await a response, with the times that they were sent.
+        self._unanswered: dict[str, dict[int, float]] = {}
         self._watchers: list[Callable[[bool], None]] = []
         self._wake = Signal()
         self._granted = Signal()
@@ -103,7 +105,9 @@ class HeartbeatSender:
     @property
     def held(self) -> bool:
         """Whether the node lease is valid. Computed on access, so it is correct after a stall."""
-        return trio.current_time() < self._until_s and self._since <= self._metadata.applied_index
+        return (
+            self._env.clock.now_s() < self._until_s and self._since <= self._metadata.applied_index
+        )
 
     def watch(self, on_change: Callable[[bool], None]) -> None:
         """Register a callback that runs soon after this node gains or loses its lease."""
@@ -147,10 +151,12 @@ class HeartbeatSender:
             nursery.start_soon(self._watch_raft_leader)
             while True:
                 for node in self._listeners():
-                    if self._unanswered.get(node, 0) < _UNANSWERED_MAX:
-                        nursery.start_soon(self._send_heartbeat, node)
-                with trio.move_on_after(self._pace_s()):
-                    await self._wake.wait()
+                    self._send_heartbeat(node)
+                await wait_until(due_s := trio.current_time() + self._pace_s(), self._wake)
+                # A response that waited while this node stood still is no sign of a broken network.
+                stalled_s = max(0.0, trio.current_time() - due_s)
+                for node in self._requested_s:
+                    self._requested_s[node] += stalled_s
 
     def _pace_s(self) -> float:
         interval_s = self._options.heartbeat_interval_ms / 1000
@@ -175,25 +181,35 @@ class HeartbeatSender:
             self._granted.set()  # the metadata that a lease waits for may have arrived
             await changed.wait()
 
-    async def _send_heartbeat(self, node: str) -> None:
-        self._unanswered[node] = self._unanswered.get(node, 0) + 1
-        try:
-            with trio.move_on_after(self._options.lease_s):
-                await self._exchange(node)
-        except (RpcFailed, BadMessage) as error:
-            logger.debug("heartbeat failed: %s", error)
-        finally:
-            self._unanswered[node] -= 1
+    def _send_heartbeat(self, node: str) -> None:
+        clock, unanswered = self._env.clock, self._unanswered.setdefault(node, {})
+        sent_s, sent_ms, lease_s = clock.now_s(), clock.now_ms(), self._options.lease_s
+        for overdue in [n for n, at_s in unanswered.items() if sent_s - at_s >= lease_s]:
+            self._calls.abandon(overdue)
+        if len(unanswered) >= _UNANSWERED_MAX:
+            return
 
-    async def _exchange(self, node: str) -> None:
-        sent_s, sent_ms = trio.current_time(), self._env.clock.now_ms()
+        def answered(body: bytes | None) -> None:
+            assert number is not None
+            del unanswered[number]
+            try:
+                if body is not None and clock.now_s() - sent_s < lease_s:
+                    self._answered(node, decode(body, HeartbeatResponse), sent_s, sent_ms)
+            except BadMessage as error:
+                logger.debug("heartbeat failed: %s", error)
+
         heartbeat = self._heartbeat(node)
         if node == self._me:
             response = self._controller.record_heartbeat(node, heartbeat)
-        else:
-            response = decode(
-                await self._calls.request(node, "heartbeat", encode(heartbeat)), HeartbeatResponse
-            )
+            self._answered(node, response, sent_s, sent_ms)
+        elif (
+            number := self._calls.call(node, "heartbeat", encode(heartbeat), answered)
+        ) is not None:
+            unanswered[number] = sent_s
+
+    def _answered(
+        self, node: str, response: HeartbeatResponse, sent_s: float, sent_ms: int
+    ) -> None:
         round_trip_ms = round(1000 * (trio.current_time() - sent_s))
         # The peer read its clock at the midpoint, give or take half the round trip.
         middle_ms = sent_ms + round_trip_ms // 2
@@ -267,7 +283,7 @@ class HeartbeatSender:
                 for on_change in self._watchers:
                     on_change(bool(reported))
             if reported:
-                await trio.sleep_until(self._until_s)
+                await wait_until(self._until_s)
             else:
                 await self._granted.wait()
 

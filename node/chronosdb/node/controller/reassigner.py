@@ -16,6 +16,7 @@ from chronosdb.node.controller.failure_detector import LeaderEligibility
 from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.voters import next_voter, removed_voter
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import ClusterView, NodeState
 from chronosdb.wire.errors import ChronosError
 
@@ -70,11 +71,13 @@ class Reassigner:
     async def run(self) -> None:
         """Periodically advance reassignments while this node is the controller, until cancelled."""
         while True:
+            while not self._metadata.is_leader:
+                await self._metadata.changed.wait()
             # The vote is first, because a round's commands would wait for a slow leader's disk.
             for step in (self._vote, self._run_round):
                 if self._controller.is_active:
                     await step(self._metadata.view, self._controller.eligibility)
-            await trio.sleep(_ROUND_S)
+            await wait_until(next_tick_s(_ROUND_S))
 
     async def _run_round(self, view: ClusterView, eligibility: LeaderEligibility) -> None:
         settled, gone = self._settled(eligibility), self._gone(view)

@@ -26,6 +26,7 @@ from chronosdb.node.groups.reports import (
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.raft import GroupInfo, NodeState, PutAssignment, TopicInfo
 from chronosdb.raft.limits import COMMAND_BYTES_MAX
 from chronosdb.wire.errors import ChronosError
@@ -74,8 +75,7 @@ class Assigner:
     async def run(self) -> None:
         """Keep assignments up to date until cancelled."""
         while True:
-            with trio.move_on_after(_POLL_S):
-                await self._wake.wait()
+            await wait_until(next_tick_s(_POLL_S), self._wake)
             if not self._is_active():
                 self._since_s = None
                 self._registry = MemberRegistry()

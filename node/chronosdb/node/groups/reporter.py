@@ -79,9 +79,9 @@ class Reporter:
         """Report this node's consumer group members to the Raft leader until cancelled."""
         while True:
             received = await self._report()
-            with trio.move_on_after(_INTERVAL_S if received else _RETRY_S):
+            with trio.move_on_after((_INTERVAL_S if received else _RETRY_S) + _BATCH_S):
                 await self._changed.wait()
-            await trio.sleep(_BATCH_S)
+                await trio.sleep(_BATCH_S)
 
     async def _report(self) -> bool:
         attached = self._attached()

@@ -33,6 +33,7 @@ from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment, Listeners
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.ticks import wait_until
 from chronosdb.raft import (
     ChangeVoters,
     ClusterView,
@@ -61,7 +62,10 @@ logger = logging.getLogger(__name__)
 
 #: A cluster of one has no heartbeats: ticks serve submissions, and an occasional compaction.
 _TICK_STANDALONE_S: Final = 60.0
-_TICK_S: Final = 0.05
+#: In a cluster, input and Raft's timeouts cause ticks. Without input they are this far apart, at
+#: least and at most.
+_TICK_MIN_S: Final = 0.05
+_TICK_MAX_S: Final = 0.25
 #: After an event loop stall of this length, pending messages are read before timeouts are checked.
 _STALL_S: Final = 0.2
 _CATCH_UP_PASSES: Final = 8
@@ -263,7 +267,7 @@ class Metadata:
             RemovedFromCluster: this node was removed, or another data directory has its name.
         """
         if self._cluster is None:
-            await self._drive(_TICK_STANDALONE_S, task_status)
+            await self._drive(task_status)
             return
         self._update_peers()
         async with trio.open_nursery() as nursery:
@@ -274,27 +278,27 @@ class Metadata:
                 self._cluster.calls, lambda: self._members, self._add_discovered
             )
             nursery.start_soon(discovery.run, self._is_lost)
-            await self._drive(_TICK_S, task_status)
+            await self._drive(task_status)
 
     def _is_lost(self) -> bool:
         """Return whether this node lacks contact with a Raft leader, or has not caught up yet."""
         one = self._replica
         return one.leader is None or not (one.ready and one.has_leader_contact)
 
-    async def _drive(self, tick_s: float, task_status: trio.TaskStatus[None]) -> None:
+    async def _drive(self, task_status: trio.TaskStatus[None]) -> None:
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._keep_writing)
                 nursery.start_soon(self._keep_roster)
-                await self._keep_ticking(tick_s, task_status)
+                await self._keep_ticking(task_status)
         finally:
             self._stopped = True
             self._replica.close()
             for _, reply, _ in self._results:
                 reply.set(OutcomeUnknownError("the metadata closed before the result was durable"))
 
-    async def _keep_ticking(self, tick_s: float, task_status: trio.TaskStatus[None]) -> None:
-        started, last_s = False, trio.current_time()
+    async def _keep_ticking(self, task_status: trio.TaskStatus[None]) -> None:
+        started, last_s, tick_s = False, trio.current_time(), 0.0
         while True:
             if trio.current_time() - last_s > tick_s + _STALL_S:
                 await _let_others_catch_up()
@@ -304,11 +308,14 @@ class Metadata:
             if self.ready and not started:
                 started = True
                 task_status.started()
+            tick_s = _TICK_STANDALONE_S
+            if self._cluster is not None:
+                due_in_s = self._replica.tick_due_s + 0.001 - last_s
+                tick_s = min(max(due_in_s, _TICK_MIN_S), _TICK_MAX_S)
             if self._replica.wants_tick_soon:
                 await trio.lowlevel.checkpoint()
             else:
-                with trio.move_on_after(tick_s):
-                    await self._wake.wait()
+                await wait_until(last_s + tick_s, self._wake)
 
     def _tick(self) -> None:
         replica = self._replica

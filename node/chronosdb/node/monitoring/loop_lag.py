@@ -8,6 +8,7 @@ import trio
 
 from chronosdb.node.partition.writing.counters import DURATION_S
 from chronosdb.node.partition.writing.histogram import Histogram
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 
 _SLEEP_S: Final = 0.1
 
@@ -24,6 +25,6 @@ class LoopLag:
         Do not run this in simulated-time tests: the frequent wakeups slow them down.
         """
         while True:
-            wanted_s = trio.current_time() + _SLEEP_S
-            await trio.sleep_until(wanted_s)
+            wanted_s = next_tick_s(_SLEEP_S)
+            await wait_until(wanted_s)
             self.seconds.add(trio.current_time() - wanted_s)

@@ -15,6 +15,7 @@ import trio
 
 from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.wire.unreadable import UNREADABLE
 
 logger = logging.getLogger(__name__)
@@ -41,7 +42,7 @@ class PeerDiscovery:
     async def run(self, is_lost: Callable[[], bool]) -> None:
         """Fetch peer lists whenever the `is_lost` callback reports no Raft leader contact."""
         while True:
-            await trio.sleep(_INTERVAL_S)
+            await wait_until(next_tick_s(_INTERVAL_S))
             for node, info in list(self._known().items()):
                 if is_lost() and not info.removed:
                     await self._fetch(node)

@@ -27,6 +27,7 @@ from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Network
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 
 logger = logging.getLogger(__name__)
 
@@ -160,7 +161,7 @@ class Link:
     async def _ping(self, outbox: Outbox) -> None:
         while True:
             outbox.add(Channel.PING, b"")
-            await trio.sleep(_PING_S)
+            await wait_until(next_tick_s(_PING_S))
 
     def _report(self, problem: str) -> None:
         """Log a connection problem, unless it repeats the previous one."""

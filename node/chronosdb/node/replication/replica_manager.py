@@ -48,6 +48,7 @@ from chronosdb.node.replication.repair import RepairCounters, Repairer, serve_re
 from chronosdb.node.replication.replica import Replica, ReplicaContext
 from chronosdb.node.replication.sender import Sender
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.wal import DiskFull
 
 logger = logging.getLogger(__name__)
@@ -316,7 +317,7 @@ class ReplicaManager:
     async def _repair_reported(self) -> None:
         """Repair the corrupt records that readers have found, until cancelled."""
         while True:
-            await trio.sleep(_REPAIR_INTERVAL_S)
+            await wait_until(next_tick_s(_REPAIR_INTERVAL_S))
             for replica in list(self._replicas.values()):
                 opened = replica.opened
                 if opened is not None and opened.log.corruption is not None:

@@ -11,12 +11,14 @@ the change first waits until no former leader can still publish.
 from __future__ import annotations
 
 from collections.abc import Callable
+from math import inf
 from typing import Final
 
 import trio
 
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
+from chronosdb.node.runtime.ticks import next_tick_s
 
 #: Within this time a deposed leader either notices or loses its node lease.
 _LEASE_S: Final = 2.0
@@ -55,7 +57,7 @@ class SchedulerLeadership:
             elif self._since_s is None:
                 self._since_s = trio.current_time()
             on_change()
-            with trio.move_on_after(_POLL_S):
+            with trio.move_on_at(next_tick_s(_POLL_S) if self._metadata.is_leader else inf):
                 await changed.wait()
 
     async def catch_up(self) -> None:

@@ -144,6 +144,13 @@ class Core:
         caught_up = self._library.has_caught_up and self.term >= 1
         return bool(caught_up and self._journal.term_at(self.applied_index) == self.term)
 
+    @property
+    def due_s(self) -> float:
+        """The time after which `step` sends heartbeats or begins an election."""
+        if self.is_leader:
+            return self._library.heartbeat_due_s
+        return self._library.election_deadline_s if self.votes else inf
+
     def step(self) -> bool:
         """Do pending Raft work; return True if more may remain for another call.
 

@@ -199,6 +199,12 @@ class Library:
             self.election_deadline_s = deadline_s
         self._get("connectedNodes").update(self._reachable)
 
+    @property
+    def heartbeat_due_s(self) -> float:
+        """The time after which a leader's tick contacts its followers."""
+        due_s: float = self._get("newAppendEntriesTime")
+        return due_s
+
     def replicate_soon(self) -> None:
         """Make a leader contact its followers on the next tick, even if no heartbeat is due."""
         self._set("newAppendEntriesTime", -inf)
