@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from chronosdb.node.configuration.config import Address, Config, ConfigError, load_config
+from chronosdb.node.configuration.config import SETTINGS, Address, Config, ConfigError, load_config
 from chronosdb.node.configuration.worker_addresses import client_port, worker_name, worker_number
 from chronosdb.node.datadir.worker_config import arguments, config_of
 
@@ -27,6 +27,12 @@ def test_worker_settings_round_trip_through_flags(number: int) -> None:
     worker = config_of(config, number, cluster_id="blue")
     assert load(*arguments(worker)) == worker
     assert (worker.ack_timeout_ms, worker.log_format) == (7_000, "json")
+
+
+@pytest.mark.parametrize("one", [s for s in SETTINGS if s.default is True], ids=lambda s: s.key)
+def test_a_setting_that_is_turned_off_reaches_the_workers(one) -> None:
+    worker = config_of(load("--workers", "2", one.flag, "false"), 1, cluster_id="blue")
+    assert getattr(load(*arguments(worker)), one.field) is False
 
 
 def test_workers_share_nothing_but_the_secret() -> None:

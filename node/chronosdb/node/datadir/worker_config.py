@@ -65,7 +65,7 @@ def arguments(config: Config) -> list[str]:
         value = getattr(config, one.field)
         if value == one.default:
             continue
-        words.append(one.flag if one.kind.toml is bool else f"{one.flag}={one.kind.show(value)}")
+        words.append(one.flag if one.default is False else f"{one.flag}={one.kind.show(value)}")
     return words
 
 
