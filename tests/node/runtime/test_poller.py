@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from chronosdb.node.runtime.streams import TcpStream
 from tests.node.runtime.test_streams import connection
 
 
@@ -62,3 +63,12 @@ async def test_closing_ends_a_waiting_receive_and_later_ones() -> None:
         for _attempt in range(2):
             with pytest.raises(trio.ClosedResourceError):
                 await served.receive_while(bool)
+
+
+async def test_every_wait_on_a_closed_connection_says_that_it_is_closed():
+    ours, theirs = trio.socket.socketpair()
+    with theirs:
+        await (stream := TcpStream(trio.SocketStream(ours))).aclose()
+        for wait in 2 * [stream.receive_some, stream.wait_send_all_might_not_block]:
+            with pytest.raises(trio.ClosedResourceError):
+                await wait()

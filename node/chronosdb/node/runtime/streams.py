@@ -131,34 +131,32 @@ class TcpStream(Stream):
                 try:
                     rest = rest[self._socket.send(rest) :]
                 except BlockingIOError:
-                    await trio.lowlevel.wait_writable(self._socket)
-        except (OSError, ValueError) as error:  # ValueError: the socket is closed.
+                    await trio.lowlevel.wait_writable(self._open_fd())
+        except OSError as error:
             raise self._broken(error) from error
         await trio.lowlevel.checkpoint()
 
     @override
     async def wait_send_all_might_not_block(self) -> None:
         try:
-            await trio.lowlevel.wait_writable(self._socket)
-        except (OSError, ValueError) as error:
+            await trio.lowlevel.wait_writable(self._open_fd())
+        except OSError as error:
             raise self._broken(error) from error
 
     @override
     async def receive_some(self, max_bytes: int | None = None) -> bytes:
         try:
             while True:
-                await trio.lowlevel.wait_readable(self._socket)
+                await trio.lowlevel.wait_readable(self._open_fd())
                 try:
                     return self._socket.recv(max_bytes or _READ_BYTES)
                 except BlockingIOError:
                     continue  # Spurious wakeup.
-        except (OSError, ValueError) as error:
+        except OSError as error:
             raise self._broken(error) from error
 
     @override
     async def receive_while(self, receiver: Receiver) -> bool:
-        if self._socket.fileno() == -1:
-            raise trio.ClosedResourceError("the connection was closed locally")
         self._poller = poller = self._poller or current_poller()
         buffer, count = poller.buffer, 0
 
@@ -172,7 +170,7 @@ class TcpStream(Stream):
                 raise self._broken(error) from error
             return count > 0 and receiver(buffer[:count])
 
-        await poller.watch(self._socket.fileno(), on_readable)
+        await poller.watch(self._open_fd(), on_readable)
         return count > 0
 
     @override
@@ -180,7 +178,7 @@ class TcpStream(Stream):
         await trio.lowlevel.checkpoint()
         try:
             self._socket.shutdown(socket.SHUT_WR)
-        except (OSError, ValueError) as error:
+        except OSError as error:
             raise self._broken(error) from error
 
     @override
@@ -191,6 +189,12 @@ class TcpStream(Stream):
             trio.lowlevel.notify_closing(self._socket)
             self._socket.close()
         await trio.lowlevel.checkpoint()
+
+    def _open_fd(self) -> int:
+        """Return the descriptor to wait for. Given -1, trio would keep the waiter for good."""
+        if (fd := self._socket.fileno()) == -1:
+            raise trio.ClosedResourceError("the connection was closed locally")
+        return fd
 
     def _broken(self, error: Exception) -> trio.BrokenResourceError | trio.ClosedResourceError:
         if self._socket.fileno() == -1:
