@@ -10,9 +10,17 @@ from tests.tidy.repository import EVERYTHING, read
 FUNCTION_LINES_MAX = 60
 
 
+def statements(node: ast.AST) -> Iterator[ast.AST]:
+    """Yield all nested statements. Unlike `ast.walk`, skip the far more numerous expressions."""
+    for block in ("body", "orelse", "finalbody", "handlers", "cases"):
+        for child in getattr(node, block, ()):
+            yield child
+            yield from statements(child)
+
+
 def functions(path: str) -> Iterator[tuple[str, int]]:
     """Yield each function's name and body length in lines, excluding the docstring."""
-    for node in ast.walk(ast.parse(read(path))):
+    for node in statements(ast.parse(read(path))):
         if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
             body = node.body[1:] if ast.get_docstring(node) else node.body
             last = node.end_lineno or node.lineno

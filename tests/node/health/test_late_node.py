@@ -118,12 +118,11 @@ async def test_one_stall_or_clock_step_is_not_sustained(clock, jump):
             assert not await problems(db)
 
 
-@pytest.mark.usefixtures("clock")
-async def test_a_busy_node_is_a_problem_only_if_it_is_late_too():
+async def test_a_busy_node_is_a_problem_only_if_it_is_late_too(clock):
     lateness = Lateness()
     assert await late_node(lateness, lambda: 1.0) == []
     for _ in range(30):
-        await trio.sleep(1)
+        clock.jump(1)
         lateness.add(300)
     [problem] = await late_node(lateness, lambda: 0.97)
     assert "by up to 300 ms: its event loop is 97% busy" in problem.message
