@@ -42,8 +42,8 @@ async def _publish_one(node: Broker, db: Client) -> int:
     return 1
 
 
-async def _prove_disk_fast(node: Broker, db: Client) -> int:
-    """Commit often enough during the warm-up for the node to commit inline."""
+async def _open_journal(node: Broker, db: Client) -> int:
+    """Commit often enough during the warm-up for the node to use its journal."""
     return sum([await _publish_one(node, db) for _ in range(10)])
 
 
@@ -101,7 +101,7 @@ async def _consume_reading(_: Broker, db: Client) -> int:
 
 #: The hot paths, in the order of the documented table.
 PATHS: Final[dict[str, HotPath]] = {
-    "publish, one caller": HotPath(_publish_one, _prove_disk_fast),
+    "publish, one caller": HotPath(_publish_one, _open_journal),
     "publish, 64 callers at once": HotPath(_publish_by_many),
     "publish_many, 1 event, 64 callers at once": HotPath(_publish_apart),
     "64 one-event requests, without the library": HotPath(_publish_raw),
