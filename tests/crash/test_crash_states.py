@@ -61,7 +61,7 @@ def sealed_without_sync(patch: pytest.MonkeyPatch) -> None:
     """Bug: start a new segment before the previous one is durable."""
 
     def hasty(writer: SegmentWriter) -> None:
-        writer._opened().truncate(writer._end)
+        writer.opened().truncate(writer._end)
 
     patch.setattr(SegmentWriter, "trim", hasty)
 

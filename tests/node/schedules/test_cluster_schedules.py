@@ -219,6 +219,7 @@ async def test_a_leaderless_partition_delays_only_its_own_occurrences(
         await nodes.wait_for_leaders()
         again = await attached(nodes, "b", mode="shared")
         got += punctual + await member.drain(10_000) + await again.drain(10_000)
+        got += await member.drain(1)  # The members share the partitions that never failed.
         assert_all_once([*{(d.partition, d.offset): d for d in got}.values()])
 
 
