@@ -33,16 +33,14 @@ class Gauge:
 def gauge(monkeypatch: pytest.MonkeyPatch) -> Gauge:
     found = Gauge()
 
-    def measured(queue):
-        def call(self: Outbox, frame: bytes, **options):
-            result = queue(self, frame, **options)
-            found.most = max(found.most, self._nbytes)
-            return result
+    hold = Outbox.hold
 
-        return call
+    def measured(self: Outbox, frame: bytes):
+        result = hold(self, frame)
+        found.most = max(found.most, self._nbytes)
+        return result
 
-    monkeypatch.setattr(Outbox, "add", measured(Outbox.add))
-    monkeypatch.setattr(Outbox, "hold", measured(Outbox.hold))
+    monkeypatch.setattr(Outbox, "hold", measured)
     return found
 
 
