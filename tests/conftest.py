@@ -9,6 +9,7 @@ from hypothesis import HealthCheck, settings
 from trio.testing import MockClock
 
 from chronosdb.node.runtime import gc_tuning
+from chronosdb.testing.threads import InlineThreads
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -30,6 +31,12 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from rescanning the imported modules and collected tests."""
     gc_tuning.freeze_heap()
+
+
+@pytest.fixture
+def async_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Turn on that setting for the nodes in the test's process."""
+    monkeypatch.setattr(InlineThreads, "has_async_fsync", True)
 
 
 @pytest.fixture

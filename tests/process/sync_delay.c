@@ -2,6 +2,7 @@
 
      (none)         the milliseconds of an fsync, also of an asynchronous one
      .reads         the milliseconds of a pread
+     .frozen        any: a pwritev blocks
      .async         the errno with which an asynchronous fsync ends
      .fdatasync, .io_setup, .io_submit, .io_getevents    the errno with which that call fails */
 #define _GNU_SOURCE
@@ -13,6 +14,7 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/syscall.h>
+#include <sys/uio.h>
 #include <time.h>
 #include <unistd.h>
 
@@ -51,6 +53,11 @@ ssize_t pread64(int fd, void *to, size_t count, off_t at) {
     long ms = fault(".reads");
     if (ms) usleep(1000 * ms);
     return syscall(SYS_pread64, fd, to, count, at);
+}
+
+ssize_t pwritev64v2(int fd, const struct iovec *from, int count, off_t at, int flags) {
+    while (fault(".frozen")) usleep(10000);
+    return syscall(SYS_pwritev2, fd, from, count, at, 0, flags);
 }
 
 static long (*real_syscall)(long, ...);

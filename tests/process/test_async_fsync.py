@@ -9,7 +9,10 @@ from chronosdb.client import ChronosError
 from tests.process.faults_machine import SyncDelay
 from tests.process.harness import TOPIC, client
 
-pytestmark = [pytest.mark.slow, pytest.mark.skipif(bool(SyncDelay.missing()), reason="needs cc")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.skipif(bool(SyncDelay.missing()), reason="needs cc"),
+]
 WARNING = "asynchronous fsync is unavailable"
 
 
@@ -24,7 +27,7 @@ async def publish_some(db, acked):
 
 
 async def test_a_commit_is_acknowledged_only_after_its_fsync(start_node, faults):
-    node, acked = await start_node(wrapper=faults.wrapper("node")), []
+    node, acked = await start_node("--async-fsync", wrapper=faults.wrapper("node")), []
     async with client(node) as db, trio.open_nursery() as nursery:
         await publish_some(db, [])
         faults.set("node", 3600)
@@ -38,7 +41,7 @@ async def test_a_commit_is_acknowledged_only_after_its_fsync(start_node, faults)
 
 async def test_a_failed_fsync_ends_the_node_without_a_retry(start_node, faults):
     """A plain fsync would succeed here, as it can on a real disk that has lost the data."""
-    node = await start_node(wrapper=faults.wrapper("node"))
+    node = await start_node("--async-fsync", wrapper=faults.wrapper("node"))
     async with client(node, timeout_s=1) as db:
         await db.publish(TOPIC, b"x")
         if WARNING in node.log_text():
@@ -54,16 +57,21 @@ async def test_a_failed_fsync_ends_the_node_without_a_retry(start_node, faults):
 @pytest.mark.parametrize("call", ["io_setup", "io_submit", "io_getevents"])
 async def test_a_forbidden_call_is_logged_once_and_a_thread_takes_over(start_node, faults, call):
     faults.fail("node", call, errno.EPERM)
-    node = await start_node(wrapper=faults.wrapper("node"))
+    node = await start_node("--async-fsync", wrapper=faults.wrapper("node"))
     async with client(node) as db:
         await publish_some(db, [])
     assert node.log_text().count(f"{WARNING} ({call}: Operation not permitted)") == 1
 
 
-async def test_the_setting_turns_it_off(start_node, faults):
-    faults.fail("node", "io_setup", errno.EPERM)
-    off = ("env", "CHRONOS_ASYNC_FSYNC=false")
-    node = await start_node(wrapper=(*off, *faults.wrapper("node")))
-    async with client(node) as db:
+async def test_without_the_setting_a_node_answers_while_writes_block(start_node, faults):
+    """They do on a frozen file system."""
+    node, acked = await start_node(wrapper=faults.wrapper("node")), []
+    async with client(node) as db, trio.open_nursery() as nursery:
         await publish_some(db, [])
-    assert WARNING not in node.log_text()
+        faults.fail("node", "frozen", 1)
+        nursery.start_soon(publish_some, db, acked)
+        for _ in range(20):
+            await db.stats()
+        assert not acked
+        faults.fail("node", "frozen", 0)
+    assert len(acked) == 30

@@ -81,7 +81,6 @@ async def test_a_failed_fsync_ends_the_node(start_node: StartNode) -> None:
     assert await node.stop() == 0
     # With -D the tracer runs as a child, so the started process is the node itself.
     node.wrapper = (
-        *("env", "CHRONOS_ASYNC_FSYNC=false"),  # test_async_fsync.py fails the other kind.
         *(strace, "-D", "-f", "-qq", "-o", "/dev/null"),
         *("-e", "trace=fdatasync", "-e", "inject=fdatasync:error=EIO:when=60+"),
     )

@@ -14,13 +14,16 @@ from tests.process.harness import TOPIC, chronos, client, free_port, http_get
 
 
 @pytest.mark.soak
-async def test_a_hung_fsync_is_reported_everywhere(start_node: StartNode, tmp_path: Path) -> None:
+@pytest.mark.parametrize("options", [(), ("--async-fsync",)])
+async def test_a_hung_fsync_is_reported_everywhere(
+    start_node: StartNode, tmp_path: Path, options
+) -> None:
     if reason := SyncDelay.missing():
         pytest.skip(reason)
     delay, http = SyncDelay(tmp_path / "delay"), f"127.0.0.1:{free_port()}"
-    node = await start_node("--http", http, wrapper=delay.wrapper("node"))
+    node = await start_node("--http", http, *options, wrapper=delay.wrapper("node"))
     async with client(node, timeout_s=60) as db:
-        for _ in range(50):  # The journal is then in use, with asynchronous fsyncs.
+        for _ in range(50):  # The journal is then in use.
             await db.publish(TOPIC, b"before")
         delay.set("node", 3600)
         async with trio.open_nursery() as nursery:

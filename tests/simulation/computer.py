@@ -124,7 +124,7 @@ class Computer(Machine):
 
     def _new_workers(self) -> SteppedThreads:
         workers = SteppedThreads(self._disk_delay_s, self._is_instant)
-        workers.has_async_fsync = self._around.disk_rng.random() < 0.75
+        workers.has_async_fsync = self._around.disk_rng.random() < 0.5
         workers.stall_s = self._stall_s
         return workers
 

@@ -78,6 +78,12 @@ class SteppedThreads:
         self._need_process()
         return function(*args)
 
+    def run_briefly(self, function):
+        if not self._is_instant():
+            return partial(self.run, function)
+        self._need_process()
+        return function()
+
     def can_start_sync(self) -> bool:
         return self.has_async_fsync
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
 from typing import TypeVar, TypeVarTuple, final
@@ -25,6 +25,9 @@ class InlineThreads(Threads):
 
     As with real threads, cancelling the caller does not stop the work. Only `kill` does.
     """
+
+    #: Whether to behave as a node does with the setting `async_fsync`.
+    has_async_fsync = False
 
     def __init__(self) -> None:
         #: Seconds that a call takes, drawn before and once more after its work is done.
@@ -49,8 +52,15 @@ class InlineThreads(Threads):
         return result
 
     @override
+    def run_briefly(self, function: Callable[[], None]) -> Callable[[], Awaitable[None]] | None:
+        if self._held or self.delay_s is not float:
+            return partial(self.run, function)
+        function()
+        return None
+
+    @override
     def can_start_sync(self) -> bool:
-        return not self._held and self.delay_s is float
+        return self.has_async_fsync and not self._held and self.delay_s is float
 
     @override
     def start_sync(self, file: File, done: OnSynced) -> bool:

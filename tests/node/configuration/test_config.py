@@ -55,7 +55,7 @@ OTHER = {
     "log_format": "json",
     "fsync": "periodic",
     "fsync_interval": "20ms",
-    "async_fsync": "false",
+    "async_fsync": "true",
     "segment_bytes": "1GiB",
     "disk_reserve": "1GB",
     "scrub_rate": "1MiB",

@@ -328,6 +328,7 @@ async def test_metrics_report_replicas_and_leaderships(clock: MockClock) -> None
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=6)
         raft_leader = await nodes.raft_leader()
+        await trio.sleep(1)  # The followers copy each leader's first record.
         for node in nodes.running:
             metrics = {one.name: one for one in await node.mode.metrics()}
             led = info.leaders.count(node.name)

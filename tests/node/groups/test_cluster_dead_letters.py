@@ -84,6 +84,7 @@ async def test_an_unreachable_target_partition_does_not_block_the_others(
         assert leaders[0] != leaders[1]
         keys = {partition_for(key, b"", 2): key for key in (b"a", b"b", b"c", b"d")}
         await nodes[leaders[1]].kill()
+        await trio.sleep(5)  # The failover of its other partitions completes.
         lost = [event(f"lost{n}", key=keys[1]) for n in range(300)]
         await publish(nodes, 0, *lost, event("found", key=keys[0]))
         member = await attached(nodes, "a", mode="shared")

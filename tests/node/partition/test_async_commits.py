@@ -1,4 +1,4 @@
-"""A commit is written on the event loop and synced without a thread, unless a write might block."""
+"""With `async_fsync`, a commit needs no thread, unless a write might block."""
 
 from __future__ import annotations
 
@@ -11,6 +11,8 @@ from tests.support.cluster_consumer import publish
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
 from tests.support.raw_client import RawClient, event
+
+pytestmark = pytest.mark.usefixtures("async_fsync")
 
 
 @pytest.fixture

@@ -9,6 +9,7 @@ from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.runtime.locks import LogLock
+from chronosdb.testing.threads import InlineThreads
 from chronosdb.wal import Draft, Journal, Log, LogFailed, LogOptions
 from chronosdb.wal.journal import ENTRY_BYTES_MAX
 from chronosdb.wire import messages as m
@@ -194,3 +195,19 @@ async def test_a_failed_commit_releases_its_logs(clock):
         loop.writers.soon(append)
         await node.wait(1)
         assert not lock.is_held
+
+
+async def test_the_event_loop_blocks_for_commits_only_while_they_are_quick(clock, monkeypatch):
+    blocked = []
+    monkeypatch.setattr(InlineThreads, "run_briefly", lambda _, write: blocked.append(write()))
+    async with topic_broker(clock) as (node, client):
+
+        async def blocked_of_20(fsync_s):
+            node.disk.overheard = lambda call, *_: clock.jump(fsync_s * (call == "fdatasync"))
+            blocked.clear()
+            for _ in range(20):
+                await client.publish(event(f"e{client.number()}"))
+            return len(blocked)
+
+        await blocked_of_20(0)
+        assert [await blocked_of_20(s) for s in (0, 0.002, 0.002, 0)] == [20, 8, 0, 19]

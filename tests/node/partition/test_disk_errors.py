@@ -21,8 +21,12 @@ LOG = "/data/partitions/1-0/00000000000000000000.log"
 
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
-async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(clock, call):
+@pytest.mark.parametrize("is_async", [False, True])
+async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(
+    clock, call, is_async
+):
     async with topic_broker(clock) as (node, client):
+        node.threads.has_async_fsync = is_async
         await client.publish(event("a", START_MS + 60_000))
         node.disk.fail_at(["pwrite", "fdatasync"].index(call) + 1)
         request = await client.publish_later(event("b", START_MS + 60_000))

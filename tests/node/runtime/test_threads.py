@@ -143,3 +143,19 @@ def test_an_idle_thread_keeps_nothing_alive() -> None:
         assert last() is None
 
     in_trio(scenario)
+
+
+async def test_a_brief_call_that_hangs_is_completed_by_a_task():
+    released, results = threading.Event(), []
+    completion = WorkerThreads().run_briefly(lambda: results.append(released.wait(WAIT_S)))
+    assert not results
+    released.set()
+    await completion()
+    assert results == [True]
+
+
+@pytest.mark.parametrize("block_ms", [0, 1000 * WAIT_S])
+async def test_a_brief_call_raises_its_error(monkeypatch, block_ms):
+    monkeypatch.setattr("chronosdb.node.runtime.threads._COMMIT_MS", block_ms)
+    with pytest.raises(ZeroDivisionError):
+        await WorkerThreads().run_briefly(lambda: 1 / 0)()

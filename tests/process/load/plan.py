@@ -48,12 +48,16 @@ class Plan:
 
     @property
     def options(self) -> tuple[str, ...]:
-        """The nodes' flags: segments roll, checkpoints run and retries end between faults."""
+        """The nodes' flags: segments roll, checkpoints run and retries end between faults.
+
+        Odd seeds turn on `async_fsync`.
+        """
         checkpoint_ms = round(1000 * min(2, max(0.1, self.every_s / 3)))
         return (
             *("--http", "off", "--checkpoint-interval", f"{checkpoint_ms}ms"),
             *("--segment-bytes", "1MB" if self.rate < 1000 else "32MB"),
             *("--ack-timeout", "2s", "--backoff", "100ms", "--backoff-max", "1s"),
+            *(("--async-fsync",) if self.seed % 2 else ()),
             *("--max-attempts", str(SETTINGS["max_attempts"]), *self.node_options),
         )
 

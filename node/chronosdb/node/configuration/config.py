@@ -219,10 +219,10 @@ class Config:
         high="1m",
     )
     async_fsync: bool = setting(
-        "true",
+        "false",
         BOOLEAN,
         "Have the kernel sync commits in the background, which is faster than a thread and as "
-        "durable. Set it to false if the node must keep answering while its file system is frozen.",
+        "durable. The node then answers nothing while its file system is frozen.",
     )
     segment_bytes: int = setting(
         "512MB",

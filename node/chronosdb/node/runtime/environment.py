@@ -10,7 +10,7 @@ import faulthandler
 import logging
 import random
 import socket
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -51,6 +51,13 @@ class Threads(Protocol):
 
     async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function` as `run` does, but ahead of the calls that wait for a thread."""
+        ...
+
+    def run_briefly(self, function: Callable[[], None]) -> Callable[[], Awaitable[None]] | None:
+        """Run `function` as `run_urgent` does, and block the event loop for a few ms at most.
+
+        Return None if it has ended, or else its completion, which the caller must await.
+        """
         ...
 
     def can_start_sync(self) -> bool:

@@ -12,7 +12,7 @@ import queue
 import select
 import sys
 import threading
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
@@ -34,12 +34,14 @@ _THREADS: Final = 40
 _READ_MS: Final = 20
 #: The same for a read that a task awaits.
 _AWAITED_READ_MS: Final = 5
+#: The same for a commit.
+_COMMIT_MS: Final = 5
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
 _SWITCH_INTERVAL_S: Final = 0.0005
 _NO_ASYNC_FSYNC: Final = (
-    "asynchronous fsync is unavailable (%s), so commits use a thread and more CPU time; allow the"
-    " system call, or set async_fsync = false to silence this warning"
+    "asynchronous fsync is unavailable (%s), so commits use a thread; allow the system call, or"
+    " set async_fsync = false to silence this warning"
 )
 
 
@@ -83,6 +85,21 @@ class WorkerThreads:
     async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` in a thread beyond the limit. Only a few tasks may do this."""
         return await self._run(function, args)
+
+    def run_briefly(self, function: Callable[[], None]) -> Callable[[], Awaitable[None]] | None:
+        """Run `function` in a thread, and block for it briefly; see `Threads.run_briefly`."""
+        worker = self._idle.pop() if self._idle else _Worker()
+        worker.start(call := _Call(function, ()))
+        if not worker.has_ended(_COMMIT_MS):
+            return partial(self._complete, worker, call)
+        self._idle.append(worker)
+        call.outcome()
+        return None
+
+    async def _complete(self, worker: _Worker, call: _Call) -> None:
+        await worker.wait()
+        self._idle.append(worker)
+        call.outcome()
 
     def can_start_sync(self) -> bool:
         """Tell whether the kernel syncs files asynchronously."""

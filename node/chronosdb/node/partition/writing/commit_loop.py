@@ -4,8 +4,8 @@ In each turn, the partitions that have work decide their next records and stage 
 then makes all of those durable with one write and one fsync. Requests that arrive meanwhile form
 the next turn, so the cost of a commit is shared more widely as the load grows.
 
-The event loop writes to the page cache, and the kernel syncs the file meanwhile. A thread does both
-where the kernel cannot, and unless the disk has just shown that it works.
+A thread writes and syncs, because either call can hang. With `async_fsync`, and while the disk shows
+that it works, the event loop writes to the page cache itself and the kernel syncs the file.
 
 Each log's `LogWriter` decides which records go this way.
 """
@@ -22,7 +22,7 @@ from typing import Final, TypeVar, final
 import trio
 
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
-from chronosdb.node.partition.writing.disk_monitor import DiskMonitor, timed
+from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.partition.writing.lateness import Lateness
 from chronosdb.node.runtime.agenda import Agenda, Work
 from chronosdb.node.runtime.environment import Environment
@@ -44,6 +44,10 @@ _TRUST_S: Final = 0.25
 #: If a write blocks it for this long all the same, it makes none for `_DISTRUST_S`.
 _STALL_S: Final = 0.1
 _DISTRUST_S: Final = 60.0
+#: Blocking for a thread's quick commit is cheaper than competing with it for the GIL. The event
+#: loop does so until this many commits in a row were not quick.
+_QUICK_S: Final = 0.001
+_SLOW_COMMITS: Final = 8
 
 
 @final
@@ -92,6 +96,11 @@ class CommitLoop:
         self._syncing_since_s: float | None = None
         #: The end of the commit under way, for the next turn, once its fsync has returned.
         self._ending: Work | None = None
+        #: Completes a thread's commit. None once a job awaits it.
+        self._completion: Callable[[], Awaitable[None]] | None = None
+        #: The duration of the last commit, and how many in a row were not quick.
+        self._took_s = 0.0
+        self._slow_commits = 0
         self._distrusted_until_s = self._synced_s = -inf
 
     def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
@@ -146,8 +155,11 @@ class CommitLoop:
                 nursery.start_soon(self._keep_trimmed)
                 await self._clock.drive(self._turn, self._wake)
         finally:
-            for lock, _ in self._staged:
-                lock.release()
+            try:
+                await self._complete_commit()  # A thread may still be using the logs.
+            finally:
+                for lock, _ in self._staged:
+                    lock.release()
 
     async def close(self) -> None:
         """Stop using the journal, sync its logs and delete it."""
@@ -195,7 +207,14 @@ class CommitLoop:
                 self._syncing_since_s = began_s
                 self._watch.begin_sync(began_s)
                 return
-        self._add_job(self._commit_in_thread)
+        if self._slow_commits < _SLOW_COMMITS:
+            self._completion = self._threads.run_briefly(self._write)
+        else:
+            self._completion = partial(self._threads.run_urgent, self._write)
+        if self._completion is None:
+            self._ending = self._finish
+        else:
+            self._add_job(self._complete_commit)
 
     def _synced(self, error: OSError | None) -> None:
         self._ending = partial(self._end_commit, error)
@@ -205,23 +224,28 @@ class CommitLoop:
         assert self._journal is not None and self._syncing_since_s is not None  # noqa: PT018
         self._watch.end_sync(ended_s := self._clock.now_s())
         self._journal.end_commit(error)
-        began_s, self._syncing_since_s = self._syncing_since_s, None
-        self._finish(ended_s - began_s)
+        self._took_s, self._syncing_since_s = ended_s - self._syncing_since_s, None
+        self._finish()
         if self._jobs:
             self._has_job.set()
 
-    async def _commit_in_thread(self) -> None:
+    def _write(self) -> None:
+        """Make a commit, in a thread."""
         assert self._journal is not None
-        commit = timed(self._journal.commit)
+        began_s = self._watch.now_s()
+        self._journal.commit()
+        self._took_s = self._watch.now_s() - began_s
 
-        def _write() -> float:  # Tests pause a thread's work by its name.
-            return commit()
+    async def _complete_commit(self) -> None:
+        if (completion := self._completion) is not None:
+            self._completion = None
+            await completion()
+            self._finish()
 
-        self._finish(await self._threads.run_urgent(_write))
-
-    def _finish(self, took_s: float) -> None:
+    def _finish(self) -> None:
         """Release the logs of a commit that is durable, and tell their writers."""
-        self._disk.synced(took_s)
+        self._disk.synced(self._took_s)
+        self._slow_commits = 0 if self._took_s < _QUICK_S else self._slow_commits + 1
         self._synced_s = self._clock.now_s()
         staged, self._staged = self._staged, []
         for lock, _ in staged:
