@@ -17,11 +17,13 @@ import pytest
 import trio
 
 from bench.host import resident_bytes
+from bench.node_process import NodeProcess
 from chronosdb.client import Client, Conflict, ConnectionLost, Event, NotFound
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.sync import SyncClient, connect
+from chronosdb.client.sync.bridge import _Block
 from chronosdb.client.sync.client import SyncClusterAdmin, SyncDeadLetters, SyncSchedules
 from tests.process.conftest import StartNode
 from tests.process.harness import now_ms
@@ -29,14 +31,21 @@ from tests.process.harness import now_ms
 pytestmark = pytest.mark.slow
 
 
-async def in_thread(start_node: StartNode, work: Callable[[SyncClient, str], None]) -> None:
-    """Call `work(client, address)` in a thread, against a new node that has a topic "t"."""
-    node = await start_node()
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with NodeProcess(tmp_path_factory.mktemp("sync")) as node:
+        yield node.address
+
+
+async def in_thread(server: str, work: Callable[[SyncClient, str], None]) -> None:
+    """Call `work(client, address)` in a thread, against a node that has only a new topic "t"."""
 
     def run() -> None:
-        with connect(node.address, timeout=20) as db:
+        with connect(server, timeout=20) as db:
+            while topics := db.topics():
+                db.delete_topic(topics[0].name)
             db.create_topic("t", partitions=2)
-            work(db, node.address)
+            work(db, server)
 
     await trio.to_thread.run_sync(run)
 
@@ -60,7 +69,7 @@ def test_sync_classes_have_the_same_methods_and_parameters(kind: type, twin: typ
     assert surface(twin) == surface(kind) | extra
 
 
-async def test_publish_consume_and_settle_without_await(start_node: StartNode) -> None:
+async def test_publish_consume_and_settle_without_await(server: str) -> None:
     """`with event` acks on success and nacks on an exception, and iteration continues."""
 
     def work(db: SyncClient, _: str) -> None:
@@ -80,10 +89,10 @@ async def test_publish_consume_and_settle_without_await(start_node: StartNode) -
                     break
         assert sorted(seen) == [("bad", 1), ("bad", 2), ("good", 1)]
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_many_threads_share_one_client(start_node: StartNode) -> None:
+async def test_many_threads_share_one_client(server: str) -> None:
     """Twenty threads publish concurrently while another consumes in batches."""
 
     def work(db: SyncClient, _: str) -> None:
@@ -105,10 +114,10 @@ async def test_many_threads_share_one_client(start_node: StartNode) -> None:
             thread.join()
         assert counts == {b"%d" % n: 50 for n in range(20)}
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_pending_events_are_an_ordinary_for_loop(start_node: StartNode) -> None:
+async def test_pending_events_are_an_ordinary_for_loop(server: str) -> None:
     """The iterator is sorted by due time, can be abandoned, and raises the usual errors."""
 
     def work(db: SyncClient, _: str) -> None:
@@ -124,11 +133,11 @@ async def test_pending_events_are_an_ordinary_for_loop(start_node: StartNode) ->
         with pytest.raises(NotFound):
             next(db.pending("nowhere"))
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
 async def test_an_unfinished_iterator_does_not_block_closing(
-    start_node: StartNode,
+    server: str,
 ) -> None:
     """After the client closes, both the client and the iterator raise ConnectionLost."""
     left: list[Callable[[], object]] = []
@@ -140,7 +149,7 @@ async def test_an_unfinished_iterator_does_not_block_closing(
         left.extend([lambda: list(rows), db.topics])
 
     with trio.fail_after(20):
-        await in_thread(start_node, work)
+        await in_thread(server, work)
     for use in left:
         with pytest.raises(ConnectionLost, match="closed"):
             use()
@@ -171,7 +180,7 @@ with connect(sys.argv[1]) as db, db.consume("t", group="g") as events:
 
 
 async def test_an_interrupted_wait_loses_no_event(
-    start_node: StartNode,
+    server: str,
 ) -> None:
     """Task queues use signals for time limits. The next wait must receive the event."""
 
@@ -179,10 +188,10 @@ async def test_an_interrupted_wait_loses_no_event(
         command = [sys.executable, "-c", _INTERRUPTED, address]
         assert subprocess.check_output(command, text=True) == "first\n"
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_an_exception_in_the_with_block_closes_the_client(start_node: StartNode) -> None:
+async def test_an_exception_in_the_with_block_closes_the_client(server: str) -> None:
 
     def work(_: SyncClient, address: str) -> None:
         left: list[Callable[[], object]] = []
@@ -201,7 +210,7 @@ async def test_an_exception_in_the_with_block_closes_the_client(start_node: Star
             with pytest.raises(ConnectionLost, match="closed"):
                 use()
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
 async def test_closing_the_client_fails_retrying_threads(
@@ -234,7 +243,7 @@ async def test_closing_the_client_fails_retrying_threads(
 
 
 async def test_a_forked_process_can_exit_inherited_with_blocks(
-    start_node: StartNode,
+    server: str,
 ) -> None:
     """The child keeps its exit code, and the parent's client keeps working."""
 
@@ -258,10 +267,10 @@ async def test_a_forked_process_can_exit_inherited_with_blocks(
         os.wait()
 
     with trio.fail_after(20):
-        await in_thread(start_node, work)
+        await in_thread(server, work)
 
 
-async def test_sync_results_have_the_attributes_of_async_results(start_node: StartNode) -> None:
+async def test_sync_results_have_the_attributes_of_async_results(server: str) -> None:
 
     def work(db: SyncClient, _: str) -> None:
         with db.publisher("t") as publisher:
@@ -277,10 +286,10 @@ async def test_sync_results_have_the_attributes_of_async_results(start_node: Sta
                     break
             assert found == [one.event.payload for one in sent]
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_replay_read_ahead_is_bounded_in_bytes(start_node: StartNode) -> None:
+async def test_replay_read_ahead_is_bounded_in_bytes(server: str) -> None:
 
     def work(db: SyncClient, _: str) -> None:
         for n in range(40):
@@ -293,10 +302,10 @@ async def test_replay_read_ahead_is_bounded_in_bytes(start_node: StartNode) -> N
         ids.update(row.message_id for row in rows)
         assert len(ids) == 40
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_a_publisher_raises_only_for_discarded_handles(start_node: StartNode) -> None:
+async def test_a_publisher_raises_only_for_discarded_handles(server: str) -> None:
 
     def work(db: SyncClient, _: str) -> None:
         db.publish("t", b"first", message_id="taken")
@@ -307,10 +316,10 @@ async def test_a_publisher_raises_only_for_discarded_handles(start_node: StartNo
         with pytest.raises(Conflict, match="1 of the buffered"), db.publisher("t") as publisher:
             publisher.send(b"second", message_id="taken")
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_a_lazy_client_connects_on_entry_or_first_use(start_node: StartNode) -> None:
+async def test_a_lazy_client_connects_on_entry_or_first_use(server: str) -> None:
 
     def work(_: SyncClient, address: str) -> None:
         with closing(connect(address, lazy=True)) as db:
@@ -324,10 +333,10 @@ async def test_a_lazy_client_connects_on_entry_or_first_use(start_node: StartNod
                     use()
         absent.close()
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_patching_a_public_method_of_the_class_intercepts_it(start_node):
+async def test_patching_a_public_method_of_the_class_intercepts_it(server):
     def work(db, _address):
         for name in (name for name in vars(SyncClient) if not name.startswith("_")):
             assert inspect.getattr_static(db, name) is vars(SyncClient)[name]
@@ -335,11 +344,11 @@ async def test_patching_a_public_method_of_the_class_intercepts_it(start_node):
             db.publish("t", b"", message_id="a")
         assert (publish.call_count, db.get("t", "a")) == (1, None)
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
 @pytest.mark.parametrize(("kind", "raised"), [(ValueError, ValueError), (SystemExit, Conflict)])
-async def test_unread_failures_at_close_replace_only_an_exit(start_node, kind, raised):
+async def test_unread_failures_at_close_replace_only_an_exit(server, kind, raised):
     def job(address):
         with connect(address) as own:
             with own.publisher("t") as publisher:
@@ -351,4 +360,12 @@ async def test_unread_failures_at_close_replace_only_an_exit(start_node, kind, r
         with pytest.raises(raised, match="1 of the buffered events"):
             job(address)
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
+
+
+def test_an_iterator_raises_its_error_even_if_the_client_closes_at_its_end(server, monkeypatch):
+    leave = _Block.exit
+    with connect(server) as db:
+        monkeypatch.setattr(_Block, "exit", lambda *args: db.close() or leave(*args))
+        with pytest.raises(NotFound):
+            list(db.replay("missing"))

@@ -83,6 +83,8 @@ class Bridge:
         with self.enter(_read_ahead(items)) as reader:
             while ready := self.call(reader.take):
                 yield from ready
+        if reader.error is not None:
+            raise reader.error
 
 
 class _Block(Generic[T]):
@@ -139,15 +141,12 @@ class _Block(Generic[T]):
 
 @asynccontextmanager
 async def _read_ahead(items: Callable[[], AsyncIterator[T]]) -> AsyncIterator[_ReadAhead[T]]:
-    """Read an iterator in a background task, and raise its error after its items were taken."""
+    """Read an iterator in a background task."""
     reader = _ReadAhead(items)
-    pump = Call(reader.pump)
     with reader.send, reader.receive:
         async with background_tasks() as tasks:
-            tasks.start_soon(pump.run)
+            tasks.start_soon(reader.pump)
             yield reader
-    if pump.result.error is not None:
-        raise pump.result.error
 
 
 class _ReadAhead(Generic[T]):
@@ -156,6 +155,8 @@ class _ReadAhead(Generic[T]):
     def __init__(self, items: Callable[[], AsyncIterator[T]]) -> None:
         self._items = items
         self.send, self.receive = anyio.create_memory_object_stream[T](_AHEAD)
+        #: Why the items ended early. It is for the consuming thread, and not for `close`.
+        self.error: Exception | None = None
         #: Payload bytes of the buffered items.
         self._nbytes = 0
         #: Set when the buffer is drained; created when `pump` has to wait.
@@ -163,7 +164,14 @@ class _ReadAhead(Generic[T]):
 
     async def pump(self) -> None:
         """Read the iterator into the buffer until it is exhausted."""
-        async with self.send, AsyncExitStack() as ends:
+        with self.send:
+            try:
+                await self._read()
+            except Exception as error:  # noqa: BLE001 - raised in the consuming thread
+                self.error = error
+
+    async def _read(self) -> None:
+        async with AsyncExitStack() as ends:
             reader = self._items()
             if hasattr(reader, "aclose"):  # Other iterators hold no resources.
                 ends.push_async_callback(reader.aclose)
