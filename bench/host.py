@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import os
 import socket
+from collections import deque
 from contextlib import suppress
 from pathlib import Path
+from typing import Final
+
+_RESERVED_MAX: Final = 64
+#: The descriptors that hold the ports handed out last.
+_reserved: Final = deque[int]()
 
 
 def free_ports(count: int) -> range:
-    """Return `count` consecutive loopback ports that are free, and reserve them for a minute."""
+    """Return `count` consecutive loopback ports that are free, and reserve them."""
     while True:
         with socket.create_server(("127.0.0.1", 0)) as server, suppress(OSError, OverflowError):
             first = server.getsockname()[1]
@@ -16,7 +23,20 @@ def free_ports(count: int) -> range:
                 with socket.create_server(("127.0.0.1", port)) as other:
                     _reserve(other)
             _reserve(server)
-            return range(first, first + count)
+            break
+    for port in (ports := range(first, first + count)):
+        _hold(port)
+    return ports
+
+
+def _hold(port: int) -> None:
+    """Keep outgoing connections off a port while its server restarts, even after TIME_WAIT."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", port))
+        _reserved.append(holder.detach())
+    if len(_reserved) > _RESERVED_MAX:
+        os.close(_reserved.popleft())
 
 
 def _reserve(server: socket.socket) -> None:

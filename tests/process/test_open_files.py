@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import resource
 from collections import Counter
-from collections.abc import Iterator
-from contextlib import contextmanager
 
 import pytest
 
@@ -17,22 +15,10 @@ from tests.process.harness import client
 LIMIT = 64
 
 
-@contextmanager
-def few_files() -> Iterator[None]:
-    """Lower the soft open file limit that child processes inherit."""
-    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard <= 3 * LIMIT:
-        pytest.skip("the system allows too few open files")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (LIMIT, hard))
-    try:
-        yield
-    finally:
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
-
-
 async def test_a_node_raises_its_open_file_limit(start_node: StartNode) -> None:
-    with few_files():
-        node = await start_node()
+    if resource.getrlimit(resource.RLIMIT_NOFILE)[1] <= 3 * LIMIT:
+        pytest.skip("the system allows too few open files")
+    node = await start_node(wrapper=("sh", "-c", f'ulimit -S -n {LIMIT} && exec "$@"', "sh"))
     async with client(node) as db:
         await db.create_topic("wide", 2 * LIMIT)
         assert not (await db.publish("wide", b"x")).duplicate

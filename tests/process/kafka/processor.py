@@ -4,9 +4,11 @@ Usage: processor.py SERVERS TRANSACTIONAL_ID. It prints a dot after each commit,
 seventh transaction, and starts again with new clients after any error, as an application would.
 """
 
+import faulthandler
 import os
 import sys
 from contextlib import closing, suppress
+from threading import Timer
 
 from confluent_kafka import Consumer, KafkaException, Producer, TopicPartition
 
@@ -15,7 +17,7 @@ TIMEOUT_S = 6
 
 
 def process(servers, transactional_id):
-    common = {"bootstrap.servers": servers, "log_level": 0}
+    common = {"bootstrap.servers": servers, "log_level": 0, "reconnect.backoff.max.ms": 500}
     producer = Producer(
         common | {"transactional.id": transactional_id, "transaction.timeout.ms": TIMEOUT_S * 1000}
     )
@@ -38,6 +40,7 @@ def process(servers, transactional_id):
                 producer.begin_transaction()
             copy(record, producer, consumer)
             os.write(1, b".")
+            faulthandler.dump_traceback_later(10 * TIMEOUT_S)  # Shows where a stall is.
 
 
 def copy(record, producer, consumer):
@@ -45,8 +48,21 @@ def copy(record, producer, consumer):
     producer.produce("out", record.value(), partition=record.partition())
     producer.produce("out", record.value(), partition=4, headers={"chronos-delay-ms": "200"})
     offset = TopicPartition("in", record.partition(), record.offset() + 1)
-    producer.send_offsets_to_transaction([offset], consumer.consumer_group_metadata(), TIMEOUT_S)
+    # This call ignores its timeout, and can block forever once the group's coordinator has left
+    # (librdkafka's issues 5456 and 5511). The consumer's heartbeats then hold up every rebalance.
+    (watchdog := Timer(4 * TIMEOUT_S, restart)).start()
+    try:
+        producer.send_offsets_to_transaction(
+            [offset], consumer.consumer_group_metadata(), TIMEOUT_S
+        )
+    finally:
+        watchdog.cancel()
     producer.commit_transaction(TIMEOUT_S)
+
+
+def restart():
+    os.write(2, b"send_offsets_to_transaction overran its timeout; restarting\n")
+    os.execv(sys.executable, sys.orig_argv)
 
 
 if __name__ == "__main__":
