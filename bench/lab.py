@@ -70,9 +70,9 @@ class Lab:
             shutil.rmtree(home)
 
     @contextmanager
-    def node(self) -> Iterator[NodeProcess]:
+    def node(self, *options: str) -> Iterator[NodeProcess]:
         """Start a node with no data, and kill it on exit."""
-        with self.home() as home, NodeProcess(home) as node:
+        with self.home() as home, NodeProcess(home, options) as node:
             yield node
 
     @contextmanager

@@ -59,7 +59,10 @@ Serving: TypeAlias = Callable[[Lab, int], AbstractContextManager[tuple[Queue, Ca
 
 def piece(rate: int = 1000, seconds: float = 12.0, topics: int = 8, count: int = 6) -> Piece:
     """Build the cases: one node at `rate`, and three at a fifth of it and at all of it."""
-    systems: dict[str, Serving] = {"ChronosDB": partial(_serving, topics, count)}
+    systems: dict[str, Serving] = {
+        "ChronosDB": partial(_serving, topics, count, ()),
+        "async_fsync": partial(_serving, topics, count, ("--async-fsync",)),
+    }
     if Postgres.missing() is None:
         systems[Postgres.name] = postgres_queue.serving
     cases = [
@@ -182,13 +185,13 @@ class _ChronosQueue:
 
 @contextmanager
 def _serving(
-    topics: int, partitions: int, lab: Lab, nodes: int
+    topics: int, partitions: int, options: Sequence[str], lab: Lab, nodes: int
 ) -> Iterator[tuple[Queue, Callable[[], float]]]:
     with ExitStack() as stack:
         if nodes == 1:
-            started = [stack.enter_context(lab.node())]
+            started = [stack.enter_context(lab.node(*options))]
         else:
-            started = stack.enter_context(lab.cluster(nodes))
+            started = stack.enter_context(lab.cluster(nodes, *options))
         queue = _ChronosQueue(addresses(started), [f"t{number}" for number in range(topics)])
         lab.run(queue.create, partitions)
         yield queue, lambda: sum(node.cpu_s() for node in started)

@@ -41,7 +41,7 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("command", "figure"),
     [
-        ("production --rate 50 --seconds 1 --topics 2 --case 50/s", "late p99 ms"),
+        ("production --rate 50 --seconds 1 --topics 2 --case 10/s", "late p99 ms"),
         ("failover --case also", "serving s"),
         ("scale --count 8 --seconds 1", "transfer s"),
         ("rebalance --count 8 --members 1", "node restarted s"),
