@@ -74,7 +74,9 @@ def imported(path: str) -> set[str]:
             names |= {alias.name.partition(".")[0] for alias in node.names}
         elif isinstance(node, ast.ImportFrom) and node.module:
             names.add(node.module.partition(".")[0])
-        elif isinstance(node, ast.Call) and ast.unparse(node.func).endswith("import_module"):
+        elif isinstance(node, ast.Call) and "import_module" in {
+            getattr(node.func, part, "") for part in ("id", "attr")
+        }:
             names.add(ast.literal_eval(node.args[0]).partition(".")[0])
     return names
 

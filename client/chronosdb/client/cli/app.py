@@ -57,7 +57,9 @@ class LazyGroup(SuggestingGroup):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         """Load a command by name. An import error is reported only when that command runs."""
-        entry = _entry_points().get(cmd_name)
+        # The search for plug-ins reads the metadata of every installed package.
+        built_in = next((entry for entry in _BUILT_IN if entry.name == cmd_name), None)
+        entry = built_in or _entry_points().get(cmd_name)
         command = None if entry is None else load_command(entry)
         if command is not None and ctx.resilient_parsing:  # A shell asks for completions.
             offer_names(command, cmd_name)
