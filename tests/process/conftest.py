@@ -1,4 +1,4 @@
-"""A fixture that starts node processes and stops them after the test."""
+"""Fixtures that start and stop node processes."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from typing import Protocol
 
 import pytest
 
+from bench import node_process
 from tests.process.harness import NodeProcess
 
 
@@ -18,6 +19,13 @@ class StartNode(Protocol):
     async def __call__(
         self, *options: str, data_dir: Path | None = None, wrapper: tuple[str, ...] = ()
     ) -> NodeProcess: ...
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    """The address of a node that a module's tests share."""
+    with node_process.NodeProcess(tmp_path_factory.mktemp("server")) as node:
+        yield node.address
 
 
 @pytest.fixture

@@ -17,7 +17,6 @@ import pytest
 import trio
 
 from bench.host import resident_bytes
-from bench.node_process import NodeProcess
 from chronosdb.client import Client, Conflict, ConnectionLost, Event, NotFound
 from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
@@ -29,12 +28,6 @@ from tests.process.conftest import StartNode
 from tests.process.harness import now_ms
 
 pytestmark = pytest.mark.slow
-
-
-@pytest.fixture(scope="module")
-def server(tmp_path_factory):
-    with NodeProcess(tmp_path_factory.mktemp("sync")) as node:
-        yield node.address
 
 
 async def in_thread(server: str, work: Callable[[SyncClient, str], None]) -> None:

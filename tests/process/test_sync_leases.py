@@ -11,7 +11,7 @@ from tests.process.test_sync_client import in_thread
 pytestmark = pytest.mark.slow
 
 
-async def test_a_blocking_handler_keeps_its_lease_and_exits_without_a_failure(start_node):
+async def test_a_blocking_handler_keeps_its_lease_and_exits_without_a_failure(server):
     def work(db, _address):
         db.create_topic("jobs", ack_timeout_ms=1000, max_attempts=1)
         db.publish("jobs", b"")
@@ -24,14 +24,14 @@ async def test_a_blocking_handler_keeps_its_lease_and_exits_without_a_failure(st
             event.ack_nowait()
         assert db.group("jobs", "g").lag == 0
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
 
 
-async def test_close_from_another_thread_ends_the_iteration(start_node):
+async def test_close_from_another_thread_ends_the_iteration(server):
     def work(db, _address):
         with db.consume("t", group="g") as events:
             threading.Timer(0.1, events.close).start()
             assert list(events) == []
             assert events.closed
 
-    await in_thread(start_node, work)
+    await in_thread(server, work)
