@@ -13,20 +13,20 @@ from typing import Final
 from tests.crash.journal_script import JournalScript
 from tests.crash.log_script import LogScript
 from tests.crash.partition_script import PartitionScript
-from tests.crash.watch import Tally, Violation
+from tests.crash.watch import Tally
 
 #: The kinds of script, in rotation. The states of a single log are the quickest to check.
 _SCRIPTS: Final = (PartitionScript, LogScript, LogScript, JournalScript)
 
 
-def run_script(number: int) -> Tally:
-    """Run the script with this number. The result is deterministic."""
+def run_script(number: int, sought: str | None = None) -> Tally:
+    """Run the script with this number, up to a `sought` violation. The result is deterministic."""
     script = _SCRIPTS[number % len(_SCRIPTS)](number)
+    script.tally.sought = sought
     try:
         script.run()
     except Exception as error:  # noqa: BLE001 - any failure of the script is a finding
-        why = f"{type(error).__name__}: {error}"
-        script.tally.violations.append(Violation(script.tally.states, "life", why))
+        script.tally.fail("life", error)
     return script.tally
 
 

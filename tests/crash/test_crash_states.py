@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
@@ -16,7 +16,7 @@ from chronosdb.wal.copying import next_piece
 from chronosdb.wal.recovery import TailContent, Verdict
 from chronosdb.wal.segment_writer import SegmentWriter
 from tests.crash.campaign import run_script
-from tests.crash.watch import Tally, Violation
+from tests.crash.watch import Tally
 from tests.support.soak import soak
 
 Plant = Callable[[pytest.MonkeyPatch], None]
@@ -201,12 +201,6 @@ def removed_before_the_watermark(patch: pytest.MonkeyPatch) -> None:
 def test_a_planted_bug_is_found(
     monkeypatch: pytest.MonkeyPatch, plant: Plant, number: int, says: str
 ) -> None:
-    """One of the first few scripts finds the bug and reports the expected violation."""
+    """One of four scripts of the same kind finds the bug and reports the expected violation."""
     plant(monkeypatch)
-    assert any(says in violation.why for violation in found_from(number))
-
-
-def found_from(number: int) -> Iterator[Violation]:
-    """Yield the violations of four scripts of the same kind, starting at `number`."""
-    for n in range(number, number + 13, 4):
-        yield from run_script(n).violations
+    assert any(run_script(n, says).is_found for n in range(number, number + 13, 4))

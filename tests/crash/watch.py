@@ -42,6 +42,9 @@ class Tally:
 
     kinds: Counter[str] = field(default_factory=Counter)
     violations: list[Violation] = field(default_factory=list)
+    #: No more states are checked after a violation with this text.
+    sought: str | None = None
+    is_found: bool = False
 
     @property
     def states(self) -> int:
@@ -54,8 +57,13 @@ class Tally:
         try:
             check()
         except Exception as error:  # noqa: BLE001 - every way to fail is a finding
-            why = f"{type(error).__name__}: {error}"
-            self.violations.append(Violation(self.states, kind, why))
+            self.fail(kind, error)
+
+    def fail(self, kind: str, error: Exception) -> None:
+        """Record a violation in the latest state."""
+        why = f"{type(error).__name__}: {error}"
+        self.violations.append(Violation(self.states, kind, why))
+        self.is_found |= self.sought is not None and self.sought in why
 
     def add(self, other: Tally) -> None:
         """Merge in the results of another script."""
@@ -97,6 +105,8 @@ class Watch:
 
     def _look(self) -> None:
         """Check every state that a power cut now might leave."""
+        if self._tally.is_found:
+            return
         self._names = self._disk.pending_names
         for state in states(self._disk, self._rng):
             if self._one_in == 1 or self._rng.randrange(self._one_in) == 0:
