@@ -21,6 +21,7 @@ from bench.pieces import (
     blocking,
     bullmq,
     burst,
+    celery,
     compaction,
     connections,
     dashboard,
@@ -79,10 +80,13 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "rebalance": rebalance.piece,
     "connections": connections.piece,
     "bullmq": bullmq.piece,
+    "celery": celery.piece,
 }
 
-#: Pieces that mostly wait, for minutes, or need Node; they run only when named explicitly.
-_EXPLICIT_ONLY: Final = ("idle", "failover", "scale", "rebalance", "connections", "bullmq")
+#: Pieces that need another system, and are recorded with the comparison.
+_COMPARISONS: Final = ("bullmq", "celery")
+#: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
+_EXPLICIT_ONLY: Final = ("idle", "failover", "scale", "rebalance", "connections", *_COMPARISONS)
 
 #: Help text for each piece parameter. Option defaults come from the piece's signature.
 _HELP: Final = {
@@ -137,7 +141,7 @@ def _piece_command(name: str, build: Callable[..., Piece]) -> click.Command:
     """Make the command for one piece, with an option for each parameter of `build`."""
     options = [_option(size) for size in inspect.signature(build).parameters.values()]
     about = inspect.getdoc(sys.modules[build.__module__])
-    section = "peers" if name == "bullmq" else "bench"
+    section = "peers" if name in _COMPARISONS else "bench"
     return _measuring_command(name, about, lambda **sizes: [build(**sizes)], options, section)
 
 

@@ -9,14 +9,18 @@ from __future__ import annotations
 import importlib.util
 import socket
 import sys
-from collections.abc import Generator, Iterable
+from collections.abc import Generator, Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, Final, Self
 
 from bench.errors import BenchError
+from bench.host import free_ports
+from bench.lab import Lab
 from bench.peers.item import Item
 from bench.peers.peer import Lane, Peer, SocketLane, lacks
+from bench.peers.server import Server
 from bench.peers.wire import dial, pipeline, receive
 
 #: Events that one XREADGROUP takes.
@@ -93,6 +97,33 @@ class Redis(Peer):
                 yield [fields[1] for _, fields in entries]
                 ids = [entry for entry, _ in entries]
                 acks = request(b"XACK", b"out", b"bench", *ids) if ids else b""
+
+
+class _PlainRedis(Redis):
+    """Redis without our scheduler, and without the library that our adapter needs."""
+
+    def helper(self) -> None:
+        return None
+
+    def ping(self) -> None:
+        with dial(self.port) as wire:
+            wire.sendall(b"PING\r\n")
+            if not receive(wire).startswith(b"+PONG"):
+                raise BenchError("Redis is still loading")
+
+
+@contextmanager
+def plain_redis(lab: Lab) -> Iterator[int]:
+    """Run a Redis for a job queue that has its own client, and yield its port."""
+    if problem := lacks("redis-server", "redis-server"):
+        raise BenchError(problem)
+    with lab.home() as home:
+        server = Server(peer := _PlainRedis(*free_ports(1)), home)
+        try:
+            server.start(durable=True)
+            yield peer.port
+        finally:
+            server.kill()
 
 
 def request(*words: bytes) -> bytes:

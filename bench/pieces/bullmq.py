@@ -14,10 +14,8 @@ from bench.errors import BenchError
 from bench.host import free_ports
 from bench.lab import WORK_S_MAX, Lab
 from bench.node_process import NodeProcess
-from bench.peers.peer import lacks
-from bench.peers.redis import Redis
-from bench.peers.server import ROOT, Server
-from bench.peers.wire import dial, receive
+from bench.peers.redis import plain_redis
+from bench.peers.server import ROOT
 from bench.quantiles import spread
 
 #: Starts a server, and yields its port.
@@ -28,19 +26,6 @@ _NEEDED: Final = ("bench/node_js/node_modules", "client/typescript/dist")
 _CONCURRENCY: Final = 16
 
 
-class _PlainRedis(Redis):
-    """Redis without our scheduler, and without the library that our adapter needs."""
-
-    def helper(self) -> None:
-        return None
-
-    def ping(self) -> None:
-        with dial(self.port) as wire:
-            wire.sendall(b"PING\r\n")
-            if not receive(wire).startswith(b"+PONG"):
-                raise BenchError("Redis is still loading")
-
-
 def piece(events: int = 30_000, rate: int = 200, seconds: int = 12) -> Piece:
     """Build a case for each system and workload."""
     works = {
@@ -48,7 +33,7 @@ def piece(events: int = 30_000, rate: int = 200, seconds: int = 12) -> Piece:
         "backlog, concurrency 256": {"events": events, "concurrency": 256},
         f"{rate}/s": {"rate": rate, "seconds": seconds},
     }
-    systems = {"BullMQ": _redis, "ChronosDB": _node}
+    systems = {"BullMQ": plain_redis, "ChronosDB": _node}
     cases = [
         Case(f"{name}: {work}", partial(_measure, serve, {"system": name.lower(), **sizes}))
         for work, sizes in works.items()
@@ -60,19 +45,6 @@ def piece(events: int = 30_000, rate: int = 200, seconds: int = 12) -> Piece:
     )
     columns = ("jobs/s", "p50 ms", "p99 ms", "early", "twice", "missing")
     return Piece("bullmq", title, cases, runs=5, columns=columns, strict=False)
-
-
-@contextmanager
-def _redis(lab: Lab) -> Iterator[int]:
-    if problem := lacks("redis-server", "redis-server"):
-        raise BenchError(problem)
-    with lab.home() as home:
-        server = Server(peer := _PlainRedis(*free_ports(1)), home)
-        try:
-            server.start(durable=True)
-            yield peer.port
-        finally:
-            server.kill()
 
 
 @contextmanager

@@ -46,6 +46,7 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
         ("scale --count 8 --seconds 1", "transfer s"),
         ("rebalance --count 8 --members 1", "node restarted s"),
         ("connections --count 200 --seconds 1", "p99 ratio"),
+        ("celery --events 1000 --case ChronosDB", "tasks/s"),
         ("keys --count 1000", "cold ms"),
         ("webhooks --events 1000 --case drain", "calls/s"),
     ],
