@@ -26,7 +26,7 @@ _WORKER: Final = (
 _DAY_S: Final = 86_400
 
 
-def piece(events: int = 10_000) -> Piece:
+def piece(events: int = 5000) -> Piece:
     """Build a case for each broker."""
     cases = [
         Case("ChronosDB", partial(_on_chronosdb, events)),
