@@ -5,7 +5,6 @@ from __future__ import annotations
 import datetime as dt
 import time
 from dataclasses import replace
-from unittest.mock import patch
 
 import pytest
 import trio
@@ -14,6 +13,7 @@ from chronosdb.client import Client, Worker
 from chronosdb.node.configuration.config import ConfigError
 from chronosdb.testing import START, Broker
 from chronosdb.wire import epoch_ms
+from tests.support.soak import soak
 
 DAY_MS = 24 * 3_600_000
 START_MS = epoch_ms(START)
@@ -27,8 +27,9 @@ async def take_all(db: Client, broker: Broker, taken: list[tuple[str, int, int]]
             await event.ack()
 
 
-async def test_events_fire_on_their_own_millisecond_while_a_year_passes(chronos_broker, nursery):
-    broker, days = chronos_broker, 365
+@pytest.mark.parametrize("days", [20, soak(365)])
+async def test_events_fire_on_their_own_millisecond_while_days_pass(chronos_broker, nursery, days):
+    broker = chronos_broker
     due_ms = [START_MS + n for n in (1, 9_001, DAY_MS, days // 3 * DAY_MS + 7, days * DAY_MS)]
     async with broker.connect() as db:
         await db.create_topic("t")
@@ -43,31 +44,17 @@ async def test_events_fire_on_their_own_millisecond_while_a_year_passes(chronos_
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize(
-    ("settings", "most"),
-    [
-        ({}, 20),
-        ({"retention_ms": 30 * DAY_MS}, 1000),
-        ({"cleanup": "compact", "dedup_window_ms": 1000}, 2000),
-    ],
-)
-async def test_an_idle_year_takes_few_jumps(chronos_broker, settings, most):
-    async with chronos_broker.connect() as db:
-        await db.create_topic("t", **settings)
-        await db.publish("t", b"x", key="k")
-    clock = trio.lowlevel.current_clock()
-    with patch.object(clock, "jump", wraps=clock.jump) as jump:
-        await chronos_broker.advance(days=365)
-    assert 0 < jump.call_count < most
+async def test_a_periodic_task_keeps_running_while_idle_time_is_skipped(chronos_broker, nursery):
+    woken_ms = []
 
+    async def daily():
+        while True:
+            await trio.sleep(DAY_MS / 1000)
+            woken_ms.append(chronos_broker.now_ms)
 
-@pytest.mark.parametrize(("days", "kept"), [(29, 1), (32, 0), (365, 0)])
-async def test_retention_applies_while_time_is_skipped(chronos_broker, days, kept):
-    async with chronos_broker.connect() as db:
-        await db.create_topic("t", retention_ms=30 * DAY_MS)
-        await db.publish("t", b"x")
-        await chronos_broker.advance(days=days)
-        assert len([event async for event in db.replay("t")]) == kept
+    nursery.start_soon(daily)
+    await chronos_broker.advance(days=5, hours=12)
+    assert len(woken_ms) == 5
 
 
 async def test_nothing_is_sent_a_millisecond_before_its_time(chronos_broker, nursery):

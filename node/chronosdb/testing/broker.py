@@ -2,7 +2,7 @@
 
 `advance` jumps to the node's next deadline (a due event, retry, lease expiry or schedule
 occurrence), runs all tasks until they block, and repeats. Each event therefore fires on its exact
-millisecond, and an idle year takes a single jump.
+millisecond, and time stops at least once an hour, for a retention check.
 """
 
 from __future__ import annotations
@@ -32,9 +32,6 @@ START: Final = dt.datetime(2030, 1, 1, tzinfo=dt.UTC)
 _IDLE_TIMEOUT_MS: Final = 9_000
 #: Such a jump pauses at these times before its end, so that clients can reconnect.
 _STOPS_BEFORE_MS: Final = (1_000, 900, 500)
-#: Retention checks are at least this fraction of the time to the nearest deadline apart. A year
-#: would otherwise have three million checks of a compacted topic.
-_CHECK_SPACING: Final = 0.1
 
 
 @final
@@ -155,14 +152,9 @@ class Broker:
         """
         when_ms = time_ahead(when, self.now_ms, "; use step_clock() to set the wall clock back")
         await wait_all_tasks_blocked()
-        last_ms = self.now_ms
-        while True:
-            next_ms = self._next_deadline_ms(when_ms)
-            await self._leap_to(stop_ms := self._next_stop_ms(last_ms, next_ms))
-            if stop_ms == when_ms:
-                break
-            if stop_ms == next_ms:
-                last_ms = next_ms
+        while (next_ms := self._next_stop_ms()) is not None and next_ms < when_ms:
+            await self._leap_to(next_ms)
+        await self._leap_to(when_ms)
         await self._machine.settle()
 
     def step_clock(self, seconds: float) -> None:
@@ -200,23 +192,15 @@ class Broker:
     def _make_recorder(self) -> DeliveryRecorder:
         return DeliveryRecorder(lambda: max(self.now_ms, self._latest_ms), self.deliveries.append)
 
-    def _next_deadline_ms(self, end_ms: int) -> int:
-        """Return the first of the node's next deadline, a handler's lease renewal and `end_ms`."""
+    def _next_stop_ms(self) -> int | None:
+        """Return the node's next deadline, or the next lease renewal for a handler if sooner."""
         renewals_ms = [
             self.now_ms + math.ceil(interval_s * 1000)
             for db in self._clients
             for inbox in db._inboxes  # noqa: SLF001
             if inbox.credits.held and (interval_s := inbox.leases.check_interval_s)
         ]
-        return min(self._clock.next_ms(chores=False) or end_ms, *renewals_ms, end_ms)
-
-    def _next_stop_ms(self, last_ms: int, next_ms: int) -> int:
-        """Return the time of a retention check between two deadlines, or else the later deadline."""
-        if not any(partition.trimmer.limits for partition in self._machine.partitions()):
-            return next_ms
-        quiet_ms = min(self.now_ms - last_ms, next_ms - self.now_ms)
-        earliest_ms = self.now_ms + int(quiet_ms * _CHECK_SPACING)
-        return min(max(self._clock.next_ms() or next_ms, earliest_ms), next_ms)
+        return min(filter(None, (self._clock.next_ms(), *renewals_ms)), default=None)
 
     async def _leap_to(self, when_ms: int) -> None:
         if when_ms - self.now_ms > _IDLE_TIMEOUT_MS:
