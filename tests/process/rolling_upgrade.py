@@ -36,8 +36,8 @@ from tests.proof.history import Recorder
 from tests.proof.screen import print_verdict
 from tests.tidy.repository import ROOT
 
-#: The commits of versions 0.2.0 and 0.1.0.
-RELEASED: Final = ("7a1395b0", "6ebb941a", "8d2c59e")
+#: The commits of the released versions, newest first.
+RELEASED: Final = ("125d5f5a", "7a1395b0", "6ebb941a", "8d2c59e")
 _SOURCE_ROOTS: Final = ("node", "raft", "wal", "sched", "client")
 _FILLERS: Final = 50
 _STEP_TIMEOUT_S: Final = 300.0

@@ -26,6 +26,8 @@ class FeatureLevel(IntEnum):
     V2 = 2
     #: Version 0.4.0.
     V3 = 3
+    #: Version 0.5.0.
+    V4 = 4
 
 
 #: The highest level that this version supports.
