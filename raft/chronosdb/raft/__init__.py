@@ -63,7 +63,9 @@ from chronosdb.raft.machine.features import (
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.settings import (
     CLUSTER_SETTINGS,
+    FORKED_SETTING,
     GROUP_SETTINGS,
+    INSTANCE_SETTING,
     TOPIC_SETTINGS,
     Settings,
     settings_problem,
@@ -85,7 +87,9 @@ from chronosdb.raft.replica import Replica
 
 __all__ = [
     "CLUSTER_SETTINGS",
+    "FORKED_SETTING",
     "GROUP_SETTINGS",
+    "INSTANCE_SETTING",
     "LATEST_LEVEL",
     "LEVEL_SETTING",
     "NO_LEADER",

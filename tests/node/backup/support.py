@@ -46,9 +46,9 @@ class Vault(Machine):
         assert not before or calls >= nth
         return done
 
-    def restore(self, machine, number=None):
+    def restore(self, machine, number=None, **options):
         config = Config(data_dir=DATA_DIR, **machine.settings)
-        return restore_backup(machine.environment(), self.repository, config, number)
+        return restore_backup(machine.environment(), self.repository, config, number, **options)
 
     @asynccontextmanager
     async def restored(self, number=None):

@@ -105,7 +105,7 @@ async def test_an_unreachable_node_blocks_finalizing(autojump_clock):
 async def test_every_node_refuses_a_rollback_before_the_level_is_committed(
     autojump_clock, monkeypatch
 ):
-    async def interrupted(_):
+    async def interrupted(_, _level):
         raise Timeout("interrupted")
 
     async with mixed(autojump_clock, old=["n3"], finalize_upgrade_after_ms=0) as nodes:

@@ -80,7 +80,10 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
 
     @property
     def since_ms(self) -> int:
-        """When the group was created or last reset, in epoch ms. A reset repeats positions."""
+        """When the group was created or last reset, in epoch ms. A reset repeats positions.
+
+        So does a restore, after which this is no longer a time: compare it only for equality.
+        """
         return self._chunk.since_ms
 
     @property

@@ -6,6 +6,7 @@ opened on demand.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
@@ -22,6 +23,8 @@ from chronosdb.client.network.retry import Retry
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire.errors import ChronosError, ConnectionLost, Overloaded
+
+logger = logging.getLogger(__name__)
 
 #: The limit on connections besides the default one.
 MAX_NODE_CONNECTIONS: Final = 64
@@ -47,6 +50,7 @@ class ConnectionPool:
         #: Called on reconnecting after all connections were lost.
         self.on_reconnect: Callable[[], None] = lambda: None
         self._cluster_id = connection.welcome.cluster_id
+        self._instance = connection.welcome.instance
         #: False while connected to a standalone node.
         self.clustered = False
         self._default = DefaultConnection(dialer, retry, connection, self._on_connect)
@@ -189,6 +193,15 @@ class ConnectionPool:
 
     def _on_connect(self, connection: Connection) -> None:
         welcome = connection.welcome
+        if self._instance and welcome.instance not in {0, self._instance}:
+            logger.warning(
+                "node %s of cluster %s is not part of the instance that this client has used so far:"
+                " it was restored, recovered or started with an empty data directory, and may lack"
+                " acknowledged events. Unless that was intended, check its volume",
+                welcome.node_id,
+                welcome.cluster_id,
+            )
+        self._instance = welcome.instance or self._instance
         self._cluster_id = welcome.cluster_id
         if self.clustered and self.some is None:
             self.on_reconnect()

@@ -39,6 +39,8 @@ class Welcome(Message, frozen=True, array_like=True, tag=2):
     #: The highest feature level that the node supports. It closes the connection on a newer
     #: request.
     feature_level: int = 0
+    #: Tells the cluster from an earlier or later one of its name; 0 below feature level 4.
+    instance: int = 0
 
 
 class Pong(Answer, frozen=True, array_like=True, tag=4):

@@ -118,7 +118,8 @@ class Deliver(Message, frozen=True, array_like=True, tag=33):
     `offsets` (i64), `published` (i64 epoch ms) and `attempts` (u16).
 
     `sent_ms` is the leader's wall clock. The leases expire `lease_ms` later unless extended.
-    `since_ms` is when the group was created or last reset in this partition.
+    `since_ms` is a token that changes whenever positions repeat. Until a restore or a loss of data,
+    it is the time at which the group was created or last reset in this partition.
     """
 
     large = True
@@ -140,7 +141,7 @@ class Ack(Request[Done], frozen=True, array_like=True, tag=34):
 
     `runs` holds [start, stop) ranges of their sequence numbers, as i64 pairs.
 
-    `since_ms` is when the group was created or last reset. It is copied from the delivery, or 0 if
+    `since_ms` tells the deliveries of one position apart. It is copied from the delivery, or 0 if
     unknown. The node uses it to ignore acks of deliveries from before a group reset.
     """
 

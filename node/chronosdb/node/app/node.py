@@ -28,6 +28,7 @@ from chronosdb.node.app.standalone import StandaloneMode
 from chronosdb.node.app.webhooks import WebhookSupport
 from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.broker.lineage import Lineage
 from chronosdb.node.broker.live_settings import LiveSettings
 from chronosdb.node.broker.opener import PartitionDefaults, PartitionOpener
 from chronosdb.node.broker.partition_manager import PartitionHooks
@@ -444,6 +445,7 @@ class Node:
                 MAX_FRAME_BYTES,
                 address,
                 self._env.supported_level,
+                self.mode.metadata.view.instance if self.mode else 0,
             )
 
         def connect(stream: Stream) -> Connection:
@@ -461,8 +463,10 @@ def _install_hooks(
     server: Server,
 ) -> None:
     """Subscribe the node's components to partition lifecycle events."""
+    lineage = Lineage(backend.metadata)
 
     def led(partition: Partition) -> None:
+        lineage.led(partition)
         backend.broker.relay.watch(partition)
         backend.kafka_transactions.watch(partition)
         settings.add(partition)
@@ -470,6 +474,7 @@ def _install_hooks(
         backend.consumers.led(partition)
 
     def deposed(partition: Partition) -> None:
+        lineage.deposed(partition)
         settings.remove(partition)
         steering.deposed(partition)
         backend.consumers.deposed(partition)

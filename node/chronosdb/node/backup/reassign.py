@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
+from chronosdb.node.datadir.instance import forked
 from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
 
 
@@ -34,7 +35,7 @@ def reassign(
         )
 
     return replace(
-        view,
+        forked(view),
         nodes={node.node: node for node in nodes},
         topics={name: moved(topic) for name, topic in view.topics.items()},
         groups={key: replace(group, owners=()) for key, group in view.groups.items()},

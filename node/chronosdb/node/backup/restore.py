@@ -35,6 +35,7 @@ from chronosdb.wal import DataDir, Disk, DiskFull, LogOptions
 from chronosdb.wal.importing import import_log
 from chronosdb.wal.layout import TEMPORARY_SUFFIX, join
 from chronosdb.wal.segment import SegmentHeader
+from chronosdb.wire.messages import REDRIVE_GROUP
 
 #: A directory with only these entries counts as empty.
 _IGNORED: Final = frozenset({"lock", "lost+found", RESTORING.name})
@@ -62,9 +63,12 @@ def restore_backup(
     config: Config,
     number: int | None = None,
     progress: Progress = no_progress,
+    *,
+    paused: bool = False,
 ) -> Restored:
     """Restore a backup, by default the newest, for the node that will start with `config`.
 
+    With `paused`, its groups and webhooks are sent nothing until they are resumed.
     After an error the data directory is empty again. Does blocking I/O.
 
     Raises:
@@ -86,12 +90,15 @@ def restore_backup(
     for blob in manifest.blobs():
         repository.check_size(blob)
     with _empty_directory(env.disk, config.data_dir):
-        config = _node_config(env, config, manifest)
+        config = _node_config(env, config, manifest, paused=paused)
         data_dir = DataDir(config.data_dir)
         env.disk.mkdir(data_dir.raft)
         identity, _ = bootstrap(env, data_dir, config)
-        pin_level(env, data_dir, identity, original.feature_level)
+        level = max(original.feature_level, FeatureLevel.V2 if paused else 0)
+        pin_level(env, data_dir, identity, level)
         view = _placed(original, manifest, config, identity.node_id)
+        if paused:
+            view = _paused(view, manifest)
         logs = [
             one
             for one in manifest.logs
@@ -99,12 +106,24 @@ def restore_backup(
         ]
         written = _write_logs(env.disk, repository, logs, config, progress)
         install_view(env.disk, data_dir.raft, view, view.nodes)
-    return Restored(
-        manifest, identity, view, written, [*_warnings(original, view), *_webhook_warnings(view)]
-    )
+    warnings = [*_warnings(original, view), *_webhook_warnings(view)]
+    if paused and any(group.mode == "kafka" for group in view.groups.values()):
+        warnings.append("Kafka groups cannot be paused: start without --kafka-listen to hold them")
+    return Restored(manifest, identity, view, written, warnings)
 
 
-def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config:
+def _paused(view: ClusterView, manifest: Manifest) -> ClusterView:
+    """Pause the groups. One that is paused already keeps its reason."""
+    reason = f"restored from backup {manifest.number}"
+    paused = {
+        key: replace(group, paused_ms=manifest.created_ms, pause_reason=reason)
+        for key, group in view.groups.items()
+        if not group.paused_ms and group.mode != "kafka" and group.group != REDRIVE_GROUP
+    }
+    return replace(view, groups={**view.groups, **paused})
+
+
+def _node_config(env: Environment, config: Config, manifest: Manifest, *, paused: bool) -> Config:
     """Return the configuration to use for writing the restored data.
 
     If the node has several worker processes, all data is restored into the first worker.
@@ -117,6 +136,8 @@ def _node_config(env: Environment, config: Config, manifest: Manifest) -> Config
         return config
     # Members that were restored differently, or not at all, must not accept each other.
     layout = f"{show_nodes(tuple(sorted(config.initial_cluster)))} {config.replication}"
+    if paused:
+        layout += " paused"
     digest = sha256(encode_manifest(manifest) + layout.encode()).hexdigest()
     return replace(config, cluster_name=restored_cluster_id(config.cluster_name, digest))
 

@@ -157,8 +157,15 @@ def _node_options() -> list[click.Option]:
     metavar="N",
     help="Number of the backup to restore.  [default: newest]",
 )
+@click.option(
+    "--paused",
+    is_flag=True,
+    help="Pause all groups and webhooks, so that you can look before anything is delivered.",
+)
 @pass_app
-def restore(app: App, /, directory: str, number: int | None, **settings: Any) -> None:
+def restore(
+    app: App, /, directory: str, number: int | None, *, paused: bool, **settings: Any
+) -> None:
     """Restore a backup from DIR into a new or empty data directory.
 
     Pass the settings that the node will start with: all flags and variables of chronos-node work
@@ -169,7 +176,7 @@ def restore(app: App, /, directory: str, number: int | None, **settings: Any) ->
         config, _ = resolve_config(settings, os.environ, read_settings_file)
     with _reported(config.data_dir):
         repository = Repository(env.disk, directory)
-        done = restore_backup(env, repository, config, number, app.output.progress)
+        done = restore_backup(env, repository, config, number, app.output.progress, paused=paused)
     _warn(app, done.warnings)
     if app.json:
         target = {
@@ -189,6 +196,8 @@ def restore(app: App, /, directory: str, number: int | None, **settings: Any) ->
     if others := sorted(done.view.nodes.keys() - {done.identity.node_id}):
         app.output.note(f"the same backup must also be restored on {', '.join(others)}")
     app.output.note("start chronos-node with the same settings; its first start rebuilds the views")
+    if paused:
+        app.output.note("each group then waits for `chronos group resume TOPIC GROUP`")
 
 
 @click.command("recover", cls=Command)

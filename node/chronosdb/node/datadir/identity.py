@@ -9,6 +9,8 @@ import msgspec
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.raft import LATEST_LEVEL
+from chronosdb.wal import Disk
 from chronosdb.wal.layout import DataDir
 
 #: The format at feature level 0. Each level adds one, so older versions refuse the directory.
@@ -64,6 +66,12 @@ def load_or_create(
 def read_identity(env: Environment, data_dir: DataDir) -> Identity | None:
     """Return the identity of `data_dir` (None if it is new); raise ConfigError if unreadable."""
     return read_json_file(env.disk, data_dir.identity, _DECODER, _FORMAT + env.supported_level)
+
+
+def read_node_id(disk: Disk, data_dir: DataDir) -> str | None:
+    """Return the name of a stopped node, or None without an identity file. Raises ConfigError."""
+    identity = read_json_file(disk, data_dir.identity, _DECODER, _FORMAT + LATEST_LEVEL)
+    return None if identity is None else identity.node_id
 
 
 def pin_level(env: Environment, data_dir: DataDir, identity: Identity, level: int) -> Identity:

@@ -90,7 +90,7 @@ class PullMember:
     async def settle(self, dispatcher: Dispatcher, request: SettleLeases) -> list[Lease]:
         """Apply a verdict durably, and return the leases on which it had no effect."""
         progress = dispatcher.progress(self._group)
-        since_ms = None if progress is None else progress.since_ms
+        since_ms = None if progress is None else dispatcher.token(self._group)
         current = [lease for lease in request.leases if lease.since_ms == since_ms]
         lost = [lease for lease in request.leases if lease.since_ms != since_ms]
         replies = []

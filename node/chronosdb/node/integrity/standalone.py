@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterator
 from functools import partial
 
+from chronosdb.node.datadir.identity import read_node_id
+from chronosdb.node.datadir.instance import forked
 from chronosdb.node.integrity.journal import JournalKeeper, OnLoss
 from chronosdb.node.integrity.quarantine import Manifest, quarantine
 from chronosdb.node.integrity.watermarks import NODE, Cell, Mark, Watermarks
@@ -17,7 +19,7 @@ from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.removal import is_being_removed
 from chronosdb.node.partition.views.state import acknowledged_lsn, discard_checkpoint
 from chronosdb.raft import ClusterView, RaftError, Replica
-from chronosdb.raft.offline import last_index, read_view
+from chronosdb.raft.offline import install_view, last_index, read_view
 from chronosdb.wal import (
     DataDir,
     Disk,
@@ -138,6 +140,7 @@ class StandaloneGuard:
         if synced and (index := last_index(self._disk, self._data_dir.raft)) < synced:
             yield f"the metadata ends at entry {index}, but was synced up to {synced}"
             self._raft_index.set(0)
+        self._fork()
         self._watermarks.sync()
         if corrupt:
             raise DataLost(
@@ -145,6 +148,13 @@ class StandaloneGuard:
                 " damaged. Restore a backup. Or move that log out of the data directory, run this"
                 " command again, and save its readable events with `chronos log republish --topic`"
             )
+
+    def _fork(self) -> None:
+        """Have the next start begin a new instance, which ignores the acks of lost deliveries."""
+        view = read_view(self._disk, self._data_dir.raft)
+        if view.instance and view.nodes:
+            node_id = read_node_id(self._disk, self._data_dir) or next(iter(view.nodes))
+            install_view(self._disk, self._data_dir.raft, forked(view), [node_id])
 
     def _end_lsn(self, directory: str) -> int | None:
         """Return where a log ends, 0 if it is missing, or None if it is corrupt."""

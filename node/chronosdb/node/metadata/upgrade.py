@@ -15,10 +15,11 @@ import trio
 
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.datadir.identity import pin_level, read_identity
+from chronosdb.node.datadir.instance import new_instance
 from chronosdb.node.metadata.metadata import Cluster, Metadata
 from chronosdb.node.peers.rpc import RpcFailed
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import LEVEL_SETTING, PutClusterSettings
+from chronosdb.raft import LEVEL_SETTING, FeatureLevel, PutClusterSettings
 from chronosdb.wal import DataDir, DiskFull
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 from chronosdb.wire.messages import NodeLevel, UpgradeStatus
@@ -73,13 +74,13 @@ class Finalizer:
         """Raise the feature level during startup, if there is no rolling upgrade to wait for.
 
         That is the case in a new cluster, and if all nodes restart together (`single_program`): a
-        standalone node, or the worker processes of one machine.
+        standalone node, or the worker processes of one machine. From level 4 on, a cluster that has
+        no instance id gets one.
 
         Raises:
             ChronosError: the metadata did not commit the level.
         """
-        is_new = not any(node.incarnation for node in self._metadata.view.nodes.values())
-        wanted = is_new or (single_program and self._delay_ms > 0)
+        wanted = self._is_new() or (single_program and self._delay_ms > 0)
         mixed = any(node.level not in {None, self._supported} for node in self._nodes())
         if wanted and not mixed and self.level < self._supported:
             try:
@@ -87,7 +88,9 @@ class Finalizer:
             except Overloaded as error:
                 logger.warning("the upgrade is not finalized: %s", error)
             else:
-                await self._commit()
+                await self._commit(self._supported)
+        if self.level >= FeatureLevel.V4 and not self._metadata.view.instance:
+            await self._commit(self.level)
 
     async def finalize(self) -> None:
         """Raise the feature level to the highest that this node supports. Idempotent.
@@ -106,7 +109,7 @@ class Finalizer:
         for node in self._nodes():
             if node.name != self._identity.node_id:
                 await self._pin_peer(node.name)
-        await self._commit()
+        await self._commit(self._supported)
         await self._metadata.propagate()
 
     async def run(self) -> None:
@@ -162,8 +165,17 @@ class Finalizer:
         waited = 0 < self._delay_ms <= (now_s - self._upgraded_since_s) * 1000
         return interrupted or (waited and self._metadata.is_leader)
 
-    async def _commit(self) -> None:
-        settings = {**self._metadata.view.settings, LEVEL_SETTING: int(self._supported)}
+    def _is_new(self) -> bool:
+        """Return whether no node has served yet, since the cluster was founded or restored."""
+        return not any(node.incarnation for node in self._metadata.view.nodes.values())
+
+    async def _commit(self, level: int) -> None:
+        view = self._metadata.view
+        settings = {**view.settings, LEVEL_SETTING: int(level)}
+        if level >= FeatureLevel.V4 and not view.instance:
+            # A backup from below level 4 carries no mark, but only a restored cluster begins with topics.
+            is_forked = view.is_forked or (self._is_new() and bool(view.topics))
+            settings |= new_instance(self._env.random, is_forked=is_forked)
         await self._metadata.submit(PutClusterSettings(settings))
         logger.info("the feature level is now %d", self.level)
 

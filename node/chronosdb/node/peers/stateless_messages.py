@@ -22,7 +22,7 @@ Verdict: TypeAlias = Literal["ack", "nack", "dead_letter", "extend"]
 
 
 class Lease(NamedTuple):
-    """One delivery of an event. `since_ms` is when its group was created or last reset."""
+    """One delivery of an event. `since_ms` is the token of its `Deliver` frame."""
 
     position: Annotated[int, Meta(ge=0, lt=2**62)]
     attempt: Annotated[int, Meta(ge=1, lt=2**16)]

@@ -79,6 +79,15 @@ def changed(topic: TopicInfo, changes: Sequence[PartitionChange], index: int) ->
     )
 
 
+def with_unclean_epochs(topic: TopicInfo, changes: Sequence[PartitionChange]) -> TopicInfo:
+    """Return a copy of a `changed` topic that records which of the changes were unclean."""
+    epochs = {one.partition: topic.epochs[one.partition] for one in changes if one.unclean}
+    if not epochs:
+        return topic
+    before = topic.unclean_epochs or (0,) * topic.partitions
+    return replace(topic, unclean_epochs=_with(before, epochs))
+
+
 def with_targets(topic: TopicInfo, moves: Sequence[Move]) -> TopicInfo:
     """Return a copy of the topic that records the partition reassignments in `moves`.
 

@@ -97,6 +97,10 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     }
 )
 
+#: The keys of `ClusterView.instance` and `ClusterView.is_forked`. They need feature level 4.
+INSTANCE_SETTING = "instance"
+FORKED_SETTING = "forked"
+
 #: Cluster-wide settings. Each reader supplies its own default.
 CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     {
@@ -107,6 +111,8 @@ CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
         "lease_ms": Bounds(500, 3_600_000),
         # The feature level that all nodes support.
         "feature_level": Bounds(0),
+        INSTANCE_SETTING: Bounds(1),
+        FORKED_SETTING: Bounds(0, 1),
     }
 )
 

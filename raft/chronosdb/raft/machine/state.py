@@ -45,7 +45,14 @@ from chronosdb.raft.machine.nodes import Nodes
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.schedules import Schedules
 from chronosdb.raft.machine.sessions import Sessions
-from chronosdb.raft.machine.settings import CLUSTER_SETTINGS, Settings, frozen, settings_problem
+from chronosdb.raft.machine.settings import (
+    CLUSTER_SETTINGS,
+    FORKED_SETTING,
+    INSTANCE_SETTING,
+    Settings,
+    frozen,
+    settings_problem,
+)
 from chronosdb.raft.machine.topics import Topics, missing_topic
 from chronosdb.raft.machine.view import ClusterView
 from chronosdb.raft.machine.voters import Voters, change_problem
@@ -89,7 +96,7 @@ class ClusterState:
             **dict.fromkeys(GROUP_COMMANDS, self._change_groups),
             **dict.fromkeys(NODE_COMMANDS, self._change_nodes),
             ChangeVoters: self._change_voters,
-            AlterPartitions: lambda c: self._topics.alter(c, self._index, self._nodes.may_hold),
+            AlterPartitions: self._alter_partitions,
             PlanMoves: lambda c: self._topics.plan(c, self._nodes.may_hold),
             PutClusterSettings: self._put_settings,
             BumpEpochs: self._bump_epochs,
@@ -176,6 +183,10 @@ class ClusterState:
         parts = (self._topics, self._groups, self._nodes, self._schedules, self._accounts)
         return (*(part.view for part in parts), self._webhooks.view, self._voters, self._settings)
 
+    @property
+    def _level(self) -> int:
+        return self._settings.get(LEVEL_SETTING, 0)
+
     def _dispatch(self, command: Command) -> Result:
         return self._appliers.get(type(command), self._change_schedules)(command)
 
@@ -190,6 +201,9 @@ class ClusterState:
             self._schedules.delete_of_topic(c.name)
             self._webhooks.delete_of(c.name)
         return result
+
+    def _alter_partitions(self, c: AlterPartitions) -> Result:
+        return self._topics.alter(c, self._index, self._nodes.may_hold, self._level)
 
     def _change_groups(self, c: GroupCommand) -> Result:
         if isinstance(c, DeleteGroup):
@@ -229,9 +243,12 @@ class ClusterState:
         problem = settings_problem(c.settings, CLUSTER_SETTINGS)
         if problem:
             return Result(Status.INVALID, problem)
-        settings, level = dict(c.settings), self._settings.get(LEVEL_SETTING, 0)
-        if settings.get(LEVEL_SETTING, 0) < level:
-            settings[LEVEL_SETTING] = level
+        settings = dict(c.settings)
+        if settings.get(LEVEL_SETTING, 0) < self._level:
+            settings[LEVEL_SETTING] = self._level
+        if INSTANCE_SETTING in self._settings:  # Nodes that start together each propose one.
+            settings[INSTANCE_SETTING] = self._settings[INSTANCE_SETTING]
+            settings[FORKED_SETTING] = self._settings.get(FORKED_SETTING, 0)
         if settings != self._settings:
             self._settings = frozen(settings)
         return Result(Status.OK)
@@ -248,7 +265,7 @@ class ClusterState:
     def _change_schedules(self, c: ScheduleCommand) -> Result:
         if isinstance(c, PutSchedule) and self._topics.get(c.topic) is None:
             return missing_topic(c.topic)
-        return self._schedules.apply(c, self._index, int(self._settings.get(LEVEL_SETTING, 0)))
+        return self._schedules.apply(c, self._index, self._level)
 
     def to_plain(self, *, lazy: bool = False) -> list[Any]:
         """Serialize the whole state for a snapshot (FORMAT.md); `lazy` defers the schedules."""

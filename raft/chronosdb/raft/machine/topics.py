@@ -29,6 +29,7 @@ from chronosdb.raft.machine.partitions import (
     vacated,
     with_new_epochs,
     with_targets,
+    with_unclean_epochs,
     without_moves_to,
 )
 from chronosdb.raft.machine.placement import evenly, place
@@ -184,7 +185,9 @@ class Topics:
             self._put(replace(topic, settings=settings, former_settings=former))
         return Result(Status.OK, id=topic.id)
 
-    def alter(self, c: AlterPartitions, index: int, may_hold: Callable[[str], bool]) -> Result:
+    def alter(
+        self, c: AlterPartitions, index: int, may_hold: Callable[[str], bool], level: int
+    ) -> Result:
         """Apply a batch of partition changes atomically."""
         refusal = _batch_problem(c.changes) or _first(
             self._change_refusal(item, may_hold) for item in c.changes
@@ -195,7 +198,8 @@ class Topics:
         for item in c.changes:
             by_topic[item.topic].append(item)
         for name, changes in by_topic.items():
-            self._put(changed(self._topics[name], changes, index))
+            topic = changed(self._topics[name], changes, index)
+            self._put(with_unclean_epochs(topic, changes) if level >= FeatureLevel.V4 else topic)
         return Result(Status.OK)
 
     def _change_refusal(
@@ -345,9 +349,11 @@ def _first(refusals: Iterable[Result | None]) -> Result | None:
 
 def _plain(t: TopicInfo) -> list[Any]:
     columns = [t.leaders, t.epochs, t.replicas, t.isrs, t.versions, t.targets]
-    # Absent until the first update, so that the image is unchanged at feature level 0.
-    former = [list(map(dict, t.former_settings))] if t.former_settings else []
-    return [t.name, t.id, dict(t.settings), t.created_ms, *columns, *former]
+    # Absent until they are used, so that the image is unchanged at lower feature levels.
+    optional = [list(map(dict, t.former_settings)), t.unclean_epochs]
+    while optional and not optional[-1]:
+        optional.pop()
+    return [t.name, t.id, dict(t.settings), t.created_ms, *columns, *optional]
 
 
 def _from_plain(plain: list[Any]) -> TopicInfo:
@@ -368,4 +374,5 @@ def _from_plain(plain: list[Any]) -> TopicInfo:
         # Images up to version 3 have no reassignment targets.
         tuple(map(tuple, newer[0] if newer else ())),
         tuple(map(frozen, newer[1] if len(newer) > 1 else ())),
+        tuple(newer[2] if len(newer) > 2 else ()),
     )

@@ -8,7 +8,12 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from chronosdb.raft.machine.features import LEVEL_SETTING
-from chronosdb.raft.machine.settings import KAFKA_SETTINGS, Settings
+from chronosdb.raft.machine.settings import (
+    FORKED_SETTING,
+    INSTANCE_SETTING,
+    KAFKA_SETTINGS,
+    Settings,
+)
 from chronosdb.raft.machine.sorted_map import SortedMap
 
 #: The leader of a partition that has none.
@@ -53,6 +58,8 @@ class TopicInfo:
     targets: tuple[tuple[str, ...], ...] = ()
     #: Earlier settings, oldest first: the original ones and the latest few.
     former_settings: tuple[Settings, ...] = ()
+    #: The epoch of each partition's last unclean election, or 0; empty if there was none.
+    unclean_epochs: tuple[int, ...] = ()
 
     @property
     def partitions(self) -> int:
@@ -197,3 +204,13 @@ class ClusterView:
     def feature_level(self) -> int:
         """The format version that every node of the cluster supports. It never decreases."""
         return self.settings.get(LEVEL_SETTING, 0)
+
+    @property
+    def instance(self) -> int:
+        """A random id that tells this cluster from others of its name; 0 below feature level 4."""
+        return self.settings.get(INSTANCE_SETTING, 0)
+
+    @property
+    def is_forked(self) -> bool:
+        """Whether this instance began with a part of another's data, as after a restore."""
+        return bool(self.settings.get(FORKED_SETTING))

@@ -74,6 +74,9 @@ class Progress:
 class Dispatcher:
     """Delivers one partition's events to its consumer groups."""
 
+    #: Changes when the log may have lost committed records, whose positions are then used again.
+    fork_id = 0
+
     def __init__(
         self,
         env: Environment,
@@ -164,6 +167,7 @@ class Dispatcher:
                 queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
             group = Group(self._host, name, saved, queue, self._reader(queue), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
+            group.token = self.token(name)
             self._groups[name] = group
             self._active.pop(name, None)
             # Each replica applies retention on its own, so the previous leader may have had these.
@@ -172,6 +176,13 @@ class Dispatcher:
             self.on_open(group)
         else:
             group.set_policy(policy)
+
+    def token(self, name: str) -> int:
+        """Return what identifies a group's deliveries, together with their positions (I29).
+
+        It is the time of the group's creation or last reset, until the log is forked.
+        """
+        return self._state.groups[name].since_ms + self.fork_id
 
     def set_policy(self, policy: RetryPolicy) -> None:
         """Set every group's retry policy. Existing leases and retries keep their deadlines."""

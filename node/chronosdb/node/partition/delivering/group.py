@@ -1,7 +1,7 @@
 """A consumer group in one partition: its members, their leases, and what ends a lease.
 
-A delivery carries the time of its group's creation or last reset, which the consumer returns as
-`since_ms` (0 if unknown). A request with an outdated time has no effect.
+A delivery carries its group's `token`, which the consumer returns as `since_ms` (0 if unknown). A
+request with an outdated token has no effect.
 """
 
 from __future__ import annotations
@@ -73,6 +73,8 @@ class Group:
     policy: RetryPolicy
     settings: Mapping[str, int] = field(default_factory=dict)
     mode: str = "shared"
+    #: See `Dispatcher.token`.
+    token: int = 0
     #: None unless the group is paused or limited.
     gate: Gate | None = None
     #: The members that receive this partition; at most one in an ordered group.
@@ -353,7 +355,7 @@ class Group:
             self.host.committer.submit(proposals.retry(self.name, self.saved, chunk, callback))
 
     def _is_current(self, since_ms: int) -> bool:
-        return since_ms in {0, self.saved.since_ms}
+        return since_ms in {0, self.token}
 
     def _acked(self, runs: Iterable[Run], end: int, member: int | None = None) -> list[Run]:
         """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""

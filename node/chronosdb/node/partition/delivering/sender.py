@@ -97,7 +97,7 @@ class Sender:
                 partition=group.host.partition,
                 sent_ms=now_ms,
                 lease_ms=lease_ms,
-                since_ms=group.saved.since_ms,
+                since_ms=group.token,
                 expiry=expiry,
             )
             for one in frames:

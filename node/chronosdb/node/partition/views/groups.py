@@ -72,11 +72,22 @@ class Groups(dict[str, GroupState], View):
         self._store = store
         #: Groups deleted since the last checkpoint began; the store may still have their rows.
         self._ended: set[str] = set()
+        #: The latest `since_ms` of a deleted group, as far as this process has seen.
+        self.retired_ms = 0
+
+    def retire(self, since_ms: int) -> None:
+        """Note the incarnation of a deleted group, whose deliveries may still be acked."""
+        self.retired_ms = max(self.retired_ms, since_ms)
+
+    def used_ms(self, name: str) -> int:
+        """Return a time that the next incarnation of a group must exceed."""
+        return self[name].since_ms if name in self else self.retired_ms
 
     def apply(self, body: records.Group, ts_ms: int) -> None:
         """Create, reset or delete a group."""
         if body.start == records.ENDED:
             self._ended.add(body.group)
+            self.retire(self.used_ms(body.group))
             self.pop(body.group, None)
         else:
             self[body.group] = GroupState(

@@ -33,6 +33,8 @@ _OVERHEAD: Final = 128
 _JOINED_RUNS: Final = 4096
 #: Bytes of conflicting ids listed in an error. As text they may be three times as long.
 _NAMED_BYTES: Final = 16 * 1024
+#: An incarnation that is further ahead than this is from a deleted topic and a wrong clock.
+_INCARNATION_LEAD_MS: Final = 1000
 
 _events_of: Final = attrgetter("events")
 _id_of: Final = attrgetter("message_id")
@@ -380,7 +382,11 @@ def _group_draft(staging: Staging, group: str, start: int) -> Draft:
         start = max(start, staging.state.first_position)
     now_ms, log_ms = staging.now_ms, staging.state.applied_ms
     # Log time identifies a group's incarnation, so advance it even if the clock is behind.
-    return records.group(group, start, now_ms if now_ms >= log_ms else log_ms + 1, staging.epoch)
+    since_ms = now_ms if now_ms >= log_ms else log_ms + 1
+    used_ms = staging.state.groups.used_ms(group)
+    if start != records.ENDED and since_ms <= used_ms < since_ms + _INCARNATION_LEAD_MS:
+        since_ms = used_ms + 1
+    return records.group(group, start, since_ms, staging.epoch)
 
 
 def _stamped(batch: EventBatch, now_ms: int) -> EventBatch:
