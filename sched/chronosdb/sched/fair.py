@@ -39,7 +39,15 @@ class FairQueue(LookAheadQueue):
     An event that is acked or purged while it waits stays listed, and is skipped when it comes up.
     """
 
-    __slots__ = ("_must_sort", "_owners", "_retry_turns", "_runs", "_turns", "_unhandled")
+    __slots__ = (
+        "_must_sort",
+        "_owners",
+        "_retry_turns",
+        "_runs",
+        "_turns",
+        "_unhandled",
+        "_withheld_keys",
+    )
 
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
@@ -58,6 +66,17 @@ class FairQueue(LookAheadQueue):
         # The next is last: an empty list is far smaller than an empty deque.
         self._unhandled: list[Run] = []
         self._must_sort = False
+        # The keys of withheld events. Their later events get no turn, which keeps each key's order.
+        self._withheld_keys: set[bytes] = set()
+
+    def end_withholding(self) -> None:
+        """Make the withheld events deliverable, by reading all keys again."""
+        super().end_withholding()
+        self._withheld_keys.clear()
+        self._turns.clear()
+        self._retry_turns.clear()
+        self._runs = 0
+        self._scanned = self._cursor.low
 
     def keys_wanted(self, first: int, end: int) -> Run | None:
         """Return the next events whose keys are needed, among the stored ones, `[first, end)`."""
@@ -123,15 +142,23 @@ class FairQueue(LookAheadQueue):
             del self._owners[position]
 
     def _room(self) -> int:
-        room = min(KEYS_MAX - len(self._turns), RUNS_MAX - self._runs)
+        room = min(KEYS_MAX - len(self._turns) - len(self._withheld_keys), RUNS_MAX - self._runs)
         return room if room >= READ_STEP else 0  # Fewer keys are not worth a read.
 
     def _add_run(self, start: int, keys: Sequence[bytes | None]) -> None:
         if self._retries:
             self._add_saved_retries(start, keys)
-        for key, same in groupby(keys):
+        for resumed in self._leases.overlaps(start, start + len(keys)):
+            for position in range(*resumed[:2]):
+                self._note_owner(position, keys[position - start])
+        for whole_key, same in groupby(keys):
             first, start = start, start + len(list(same))
-            runs = self._turns.setdefault(shortened(key or b""), bytearray())
+            key = shortened(whole_key or b"")
+            if key and self.withheld.count and self.withheld.overlaps(first, start):
+                self._withheld_keys.add(key)
+            if key in self._withheld_keys:
+                continue
+            runs = self._turns.setdefault(key, bytearray())
             if runs and (last := _RUN.unpack_from(runs, len(runs) - _RUN.size))[1] == first:
                 _RUN.pack_into(runs, len(runs) - _RUN.size, last[0], start)
             else:
@@ -142,11 +169,13 @@ class FairQueue(LookAheadQueue):
         """Learn the keys of the retries that an earlier leader has left."""
         for position in self._retries.following(start, len(keys))["position"].tolist():
             if position < start + len(keys):
-                key = shortened(keys[position - start] or b"")
-                if key and len(self._owners) < OWNERS_MAX:
-                    self._owners[position] = key
+                self._note_owner(position, keys[position - start])
                 if self._retries.due(position) is not None:
                     self._list_retry(position)
+
+    def _note_owner(self, position: int, key: bytes | None) -> None:
+        if key and len(self._owners) < OWNERS_MAX:
+            self._owners[position] = shortened(key)
 
     def _list_retries(self, rows: RetryRows) -> None:
         for position in rows["position"][rows["position"] < self._scanned].tolist():

@@ -12,8 +12,10 @@ state, from *fresh* (not yet delivered) to *settled* (finished for good). The ar
                                           then committed like an ack
 
 The caller makes an ack durable, then calls `commit`. An event's attempts are numbered from 1 up to
-ATTEMPTS_MAX. A restart loses leases and unsaved retries. Their events become fresh and are
-delivered again, in firing order.
+ATTEMPTS_MAX.
+
+Leases are not saved, so a queue that is built after a restart finds their events fresh or waiting.
+The caller can `withhold` those for a while, and `resume` the leases that consumers report.
 
 No call ends more than a few hundred leases. `expire` continues where it stopped, also with the leases
 of a consumer that is gone, and `next_event_ms` asks for that call at once.
@@ -24,6 +26,7 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Final, NamedTuple
 
+from chronosdb.sched.cursor import POSITION_MAX
 from chronosdb.sched.lease import Lease, LeaseTable, Piece, Stage
 from chronosdb.sched.retry import ATTEMPTS_MAX, DURATION_MAX_MS
 from chronosdb.sched.retry_queue import RetryQueue
@@ -32,7 +35,7 @@ from chronosdb.sched.runs import RunSet
 from chronosdb.sched.suspects import Suspects, Suspicion
 
 if TYPE_CHECKING:
-    from collections.abc import Collection, Iterable, Mapping, Sequence
+    from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 
     from chronosdb.sched.cursor import Cursor
     from chronosdb.sched.retry import RetryPolicy
@@ -93,6 +96,7 @@ class GroupQueue:
         "policy",
         "present",
         "suspects",
+        "withheld",
     )
 
     def __init__(
@@ -108,11 +112,13 @@ class GroupQueue:
         self.present: Collection[int] | None = None
         #: The events that may have crashed a consumer. Callers must not modify it.
         self.suspects = Suspects()
+        #: The fresh and waiting events that a consumer may hold. Callers must not modify it.
+        self.withheld = RunSet()
         self._cursor = cursor
         # Invariant: no position at or above this was attempted, except those in `_ahead`.
         self._fresh = cursor.low
         # Invariant: exactly the positions at or above `_fresh` that are settled, acked, or were
-        # delivered before a restart or before `_fresh` moved back.
+        # delivered before a restart or before `_fresh` moved back, and those that are withheld.
         self._ahead = cursor.above()
         # Fresh positions below this were sent and returned, so an ack for them counts.
         self._returned_end = 0
@@ -195,12 +201,17 @@ class GroupQueue:
 
     def untouched(self, start: int, stop: int) -> list[Run]:
         """Return the events numbered `[start, stop)` that wait for their first delivery."""
-        return self._ahead.gaps(max(start, self._fresh), stop)
+        fresh = self._ahead.gaps(max(start, self._fresh), stop)
+        if self.withheld.count:
+            return sorted([*fresh, *self._withheld_fresh(start, stop)])
+        return fresh
 
     def waiting(self, start: int, stop: int) -> RunSet:
-        """Return the events numbered `[start, stop)` that wait for any attempt."""
+        """Return the events numbered `[start, stop)` that wait for any attempt, unless withheld."""
         runs, retries = RunSet(self.untouched(start, stop)), self.next_retries(start, stop - start)
         runs.add_many(retries["position"][retries["position"] < stop])
+        for run in self.withheld.overlaps(start, stop):
+            runs.remove(*run)
         return runs
 
     def leases(self, start: int, stop: int) -> list[Piece]:
@@ -218,6 +229,45 @@ class GroupQueue:
     def reschedule(self, rows: RetryRows) -> None:
         """Give retries new due times, unless they were delivered or settled meanwhile."""
         self._retries.reschedule(rows)
+
+    def withhold(self, positions: RunSet, due_by_ms: int) -> None:
+        """Keep some events from being delivered, except retries that are due after `due_by_ms`.
+
+        Call this before any other use of the queue.
+        """
+        for fresh in [part for run in positions for part in self.untouched(*run)]:
+            self._reserve(*fresh)
+            self.withheld.add(*fresh)
+        if self._retries.count:
+            self.withheld.add_many(self._retries.withhold(positions, due_by_ms)["position"].copy())
+
+    def end_withholding(self) -> None:
+        """Make the withheld events deliverable, in their places and with their attempt numbers."""
+        for run in self._withheld_fresh(0, POSITION_MAX):
+            self._unreserve(*run)
+        self._retries.end_withholding()
+        self.withheld = RunSet()
+
+    def resume(
+        self, start: int, stop: int, lease: Lease, replaces: Callable[[Lease], bool]
+    ) -> None:
+        """Restore a lease that a consumer reports on the fired events numbered `[start, stop)`.
+
+        This passes over events that have ended or wait for a later attempt, and those with another
+        lease, unless the reported one `replaces` that.
+        """
+        for first, last, held in self._leases.overlaps(start, stop):
+            if replaces(held):
+                self._leases.settle(first, last)
+                self._leases.grant(first, last, lease._replace(failures=held.failures))
+        pieces = [(*run, lease) for run in self.untouched(start, stop)]
+        for position, attempt, _, failures in self.next_retries(start, stop - start).tolist():
+            if position < stop and attempt <= lease.attempt:
+                pieces.append((position, position + 1, lease._replace(failures=failures)))
+        for first, last, resumed in pieces:
+            self._forget(first, last)
+            self._reserve(first, last)
+            self._leases.grant(first, last, resumed)
 
     def take(
         self,
@@ -494,6 +544,14 @@ class GroupQueue:
             self._retries.drop(start, stop)
         if self._parked:
             self._parked.remove(start, stop)
+        if self.withheld.count:
+            self.withheld.remove(start, stop)
+
+    def _withheld_fresh(self, start: int, stop: int) -> list[Run]:
+        """Return the withheld events in `[start, stop)` that have no retry."""
+        retries = RunSet()
+        retries.add_many(self.next_retries(start, stop - start)["position"].copy())
+        return [gap for run in self.withheld.overlaps(start, stop) for gap in retries.gaps(*run)]
 
     def _reserve(self, start: int, stop: int) -> None:
         """Exclude the events numbered `[start, stop)` from those awaiting a first delivery."""
@@ -544,7 +602,11 @@ class GroupQueue:
         start, stop, lease = piece
         if lease.attempt > 1:
             self._retries.put(start, Retry(lease.attempt, now_ms, lease.failures), stop - start)
-            return
+        else:
+            self._unreserve(start, stop)
+
+    def _unreserve(self, start: int, stop: int) -> None:
+        """Make the events numbered `[start, stop)` await a first delivery again."""
         if stop < self._fresh:  # The positions in between are not fresh.
             self._ahead.add(stop, self._fresh)
         self._ahead.remove(start, stop)

@@ -32,7 +32,15 @@ _POSITION: Final = struct.Struct("q")
 class KeyedQueue(LookAheadQueue):
     """A queue that withholds each event until the earlier events of its key are settled."""
 
-    __slots__ = ("_behind", "_blocked", "_duplicates", "_expiries", "_heads", "_ready")
+    __slots__ = (
+        "_behind",
+        "_blocked",
+        "_duplicates",
+        "_expiries",
+        "_heads",
+        "_ready",
+        "_unblocked",
+    )
 
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
@@ -46,6 +54,8 @@ class KeyedQueue(LookAheadQueue):
         self._blocked = 0
         # The fresh positions that may be delivered.
         self._ready = RunSet()
+        # The positions that would have become ready if they were not withheld.
+        self._unblocked = RunSet()
         # Positions that one member acked late while another still holds a lease on them.
         self._duplicates: set[int] = set()
         # When unsettled events expire. Their retries come up then at the latest, to free their keys.
@@ -95,6 +105,14 @@ class KeyedQueue(LookAheadQueue):
             if position not in self._duplicates:
                 self._advance(position)
 
+    def end_withholding(self) -> None:
+        """Make the withheld events deliverable, as far as their keys allow."""
+        super().end_withholding()
+        for run in self._unblocked:
+            for fresh in self._ahead.gaps(*run):
+                self._ready.add(*fresh)
+        self._unblocked = RunSet()
+
     def _room(self) -> int:
         return min(KEYS_MAX - len(self._heads), BLOCKED_MAX - self._blocked)
 
@@ -129,6 +147,8 @@ class KeyedQueue(LookAheadQueue):
     def _offer(self, position: int) -> None:
         if position not in self._ahead:
             self._ready.add(position, position + 1)
+        elif position in self.withheld:
+            self._unblocked.add(position, position + 1)
 
     def _end_duplicate(self, piece: Piece) -> bool:
         """If an ended lease was on an acked event, unblock the event's key and return True."""

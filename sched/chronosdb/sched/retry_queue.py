@@ -11,6 +11,7 @@ if TYPE_CHECKING:
     from collections.abc import Callable, Mapping
 
     from chronosdb.sched.retry_table import Retry, RetryRows
+    from chronosdb.sched.runs import RunSet
 
 
 class RetryQueue:
@@ -20,10 +21,11 @@ class RetryQueue:
     due, even if the clock steps back.
     """
 
-    __slots__ = ("_due", "_waiting", "count", "on_due")
+    __slots__ = ("_due", "_waiting", "_withheld", "count", "on_due")
 
     def __init__(self, retries: Mapping[int, Retry] | None = None) -> None:
-        # Invariant: no position is in both.
+        # Invariant: no position is in two of these tables.
+        self._withheld = RetryTable()
         self._waiting = RetryTable(retries)
         self._due = RetryTable()
         #: The number of retries.
@@ -41,14 +43,30 @@ class RetryQueue:
         """Return a snapshot of all retries, keyed by the event's sequence number."""
         snapshot = RetryTable(self._waiting)
         snapshot.update(self._due.rows())
+        snapshot.update(self._withheld.rows())
         return snapshot
 
     def following(self, start: int, limit: int) -> RetryRows:
         """Return the first `limit` retries from the event numbered `start` on."""
-        both = RetryTable()
-        for table in (self._waiting, self._due):
-            both.update(table.following(start, limit))
-        return both.following(start, limit)
+        merged = RetryTable()
+        for table in (self._waiting, self._due, self._withheld):
+            if table:
+                merged.update(table.following(start, limit))
+        return merged.following(start, limit)
+
+    def withhold(self, positions: RunSet, due_by_ms: int) -> RetryRows:
+        """Set aside the waiting retries at `positions` that are due by a time, and return them."""
+        rows = self._waiting.rows()
+        is_chosen = positions.holds(rows["position"].copy()) & (rows["due_ms"] <= due_by_ms)
+        self._waiting = RetryTable()
+        self._waiting.update(rows.compress(~is_chosen))
+        self._withheld.update(chosen := rows.compress(is_chosen))
+        return chosen
+
+    def end_withholding(self) -> None:
+        """Let the retries that were set aside become due."""
+        self._waiting.update(self._withheld.rows())
+        self._withheld = RetryTable()
 
     def reschedule(self, rows: RetryRows) -> None:
         """Replace those of the given retries that still wait for the same attempt."""
@@ -77,10 +95,11 @@ class RetryQueue:
         """Remove the retries of the events numbered in `[start, stop)`."""
         self._waiting.drop(start, stop)
         self._due.drop(start, stop)
+        self._withheld.drop(start, stop)
         self._recount()
 
     def _recount(self) -> None:
-        self.count = len(self._waiting) + len(self._due)
+        self.count = len(self._waiting) + len(self._due) + len(self._withheld)
 
     def set_back(self, by_ms: int, latest_ms: int) -> RetryRows:
         """Subtract `by_ms` from the due time of retries, and return those that changed.
@@ -88,7 +107,7 @@ class RetryQueue:
         Only retries due after `latest_ms` are affected.
         """
         changed = RetryTable()
-        for table in (self._waiting, self._due):
+        for table in (self._waiting, self._due, self._withheld):
             rows = table.rows()
             late = rows.compress(rows["due_ms"] > latest_ms)
             late["due_ms"] -= by_ms
