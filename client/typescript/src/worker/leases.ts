@@ -16,6 +16,8 @@ export interface Lease {
 
 const EXTENSION_MS_MAX = 12 * 3_600_000;
 const TICK_MS_MAX = 250;
+/** A new leader withholds an event for its `lease_grace`, and a renewal in that time keeps it. */
+const RENEWAL_MS_MAX = 1500;
 
 export class Leases {
   readonly #group: Group;
@@ -31,7 +33,7 @@ export class Leases {
 
   /**
    * Keep a delivery's lease until it is dropped. Return undefined if the event is already held:
-   * a new leader delivers it again, and the call that has it then continues on the new lease.
+   * if a new leader delivers it again, the call that has it continues on the new lease.
    */
   hold({ receipt, ...delivery }: Schemas["Delivery"]): Lease | undefined {
     const receivedAt = performance.now();
@@ -97,14 +99,15 @@ export class Leases {
     const sent = new Map(leases.map((lease) => [lease.receipt, lease]));
     const ms = Math.min(EXTENSION_MS_MAX, Math.max(...leases.map(({ event }) => event.lease_ms)));
     const sentAt = performance.now();
-    for (const lease of leases) lease.renewAt = sentAt + ms / 5;
+    for (const lease of leases) lease.renewAt = sentAt + Math.min(ms / 5, RENEWAL_MS_MAX);
     let lost = new Set<string>();
-    let why = "it ended in a failover, an ack timeout or a reset of the group";
+    let why = "it timed out, the group was reset, or a new leader heard of it too late";
     try {
-      await this.#group.extend([...sent.keys()], ms, ms / 6);
+      await this.#group.extend([...sent.keys()], ms, Math.min(ms / 6, RENEWAL_MS_MAX / 2));
     } catch (error) {
       if (isRetryable(error)) {
-        for (const lease of leases) lease.renewAt = Math.min(lease.renewAt, sentAt + ms / 20);
+        const retryAt = sentAt + Math.min(ms / 20, TICK_MS_MAX);
+        for (const lease of leases) lease.renewAt = Math.min(lease.renewAt, retryAt);
         return;
       }
       lost = new Set(lostReceipts(error) ?? sent.keys());
@@ -124,9 +127,9 @@ export class Leases {
   }
 }
 
-/** Return the times of a lease that begins at `from`. Two thirds of it are left for its renewal. */
+/** Return the times of a lease that begins at `from`. At least two thirds are left to renew it. */
 function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
-  return { renewAt: from + ms - (Math.min(ms, EXTENSION_MS_MAX) * 2) / 3, endsAt: from + ms };
+  return { renewAt: from + Math.min(ms / 3, RENEWAL_MS_MAX), endsAt: from + ms };
 }
 
 function placeOf({ partition, offset }: { partition: number; offset: number }): string {
