@@ -12,6 +12,7 @@ from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.membership import FIRST_REFRESH_S, ROTATION_S
 from chronosdb.client.consuming.node_subscription import NodeSubscription
+from chronosdb.client.consuming.resuming import Resumer
 from chronosdb.client.network import leader_cache
 from chronosdb.wire import messages as m
 from tests.client.fake_cluster import (
@@ -368,7 +369,13 @@ async def test_leaving_races_with_the_subscribe_response() -> None:
         options = SubscriptionOptions("orders", "g", "shared", "earliest", "member")
         inbox = Inbox(10)
         subscription = NodeSubscription(
-            db._cluster, "n1:9000", number=1, options=options, inbox=inbox, changed=lambda: None
+            db._cluster,
+            "n1:9000",
+            number=1,
+            options=options,
+            inbox=inbox,
+            resumer=Resumer(inbox, (), list),
+            changed=lambda: None,
         )
         tasks.start_soon(subscription.keep)
         await anyio.wait_all_tasks_blocked()

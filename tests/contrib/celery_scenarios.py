@@ -120,12 +120,10 @@ def nodes_for(fault: str) -> int:
 
 
 def agreed(fault: str) -> dict[str, set[int]]:
-    """Return the numbers of runs that each task may have, on RabbitMQ and on ChronosDB."""
+    """Return the numbers of runs that each task may have on ChronosDB."""
     counts = {f"{ack} {name}": {int(name in _RUN)} for ack in ACKS for name in (*_RUN, *_DROPPED)}
     if fault == "killed_worker":
         counts["late running"] = {2}
-    elif fault in {"restart", "failover", "absent_broker"}:
-        counts["late running"] = {1, 2}  # Its lease has ended, so another worker may take it.
     return counts
 
 

@@ -62,7 +62,9 @@ async def test_rabbitmq_agrees(tmp_path, fault):
     }
     sys.stdout.write(f"\n{fault}, runs on RabbitMQ and on ChronosDB: {differences or 'equal'}\n")
     assert unexpected(fault, ours) == {}
-    assert set(unexpected(fault, theirs)) <= (_FORGOTTEN if fault == "killed_worker" else set())
+    # RabbitMQ gives a running task to another worker when its connection ends.
+    differing = _FORGOTTEN if fault == "killed_worker" else {"late running"}
+    assert set(unexpected(fault, theirs)) <= differing
 
 
 async def test_under_load_no_early_ack_task_runs_twice_and_no_task_is_lost(tmp_path):

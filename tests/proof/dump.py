@@ -37,7 +37,7 @@ _OPTIONS: Final = LogOptions()
 #: The topics of `keys.py`. Each replica rewrites their logs in its own time, so they are left out.
 REWRITTEN_TOPICS: Final = frozenset({"people", "people.dlq", "balances"})
 #: Transactions, erasures and compactions are judged by their effects, not by these records. A FAILURE
-#: changes no delivery.
+#: changes no delivery, and a ROSTER is judged by the second starts that it prevents.
 _BOOKKEEPING: Final = {
     Kind.ERASE,
     Kind.KEEP,
@@ -46,6 +46,7 @@ _BOOKKEEPING: Final = {
     Kind.ENQUEUE,
     Kind.RECEIVED,
     Kind.RELAYED,
+    Kind.ROSTER,
     Kind.SEAL,
 }
 

@@ -48,6 +48,9 @@ class Subscriber:
     async def ack(self, held):
         await held.handle.ack()
 
+    async def extend(self, held):
+        await held.handle.extend(1)
+
     async def nack(self, held, reason, delay_s, counts, final):
         error = LookupError(reason)
         if final:
@@ -86,6 +89,9 @@ class Puller:
 
     async def ack(self, held):
         await self._post("ack", {"receipts": [held.handle]})
+
+    async def extend(self, held):
+        await self._post("extend", {"receipts": [held.handle], "lease": 1})
 
     async def nack(self, held, reason, delay_s, counts, final):
         how = {"dead_letter": True} if final else {"delay": delay_s, "counts": counts}

@@ -8,7 +8,7 @@ features meet. Steps aim at the model's present events, giving each state the sa
 from __future__ import annotations
 
 from dataclasses import dataclass, field, replace
-from itertools import count
+from itertools import count, cycle
 from random import Random
 
 from tests.spec.model import Settings
@@ -111,6 +111,7 @@ class Generator:
         else:
             self._weights.pop("strand", None)
         self._lost = count(1000)
+        self._resumes = cycle((True, True, False))
         entrances = (*_CALLS, "transaction", "kafka")
         self._entrances = {one for one in entrances if random.random() < 0.6}
         self._keys = random.sample(KEYS, random.choice((2, 2, 3, 4)))
@@ -331,7 +332,7 @@ class Generator:
 
     def _restart(self):
         how = self._pick("stop", "crash", "crash", "rebuild", "restore")
-        return {"how": how, "partition": self._partition()}
+        return {"how": how, "partition": self._partition(), "resume": next(self._resumes)}
 
     def _strand(self):
         number = next(self._lost)

@@ -589,13 +589,18 @@ class Model:
             outcome.retry_at, outcome.logged_attempt = 0, outcome.attempt
         return range(len(sure), len(events) + 1)
 
-    def lose_leases(self, partition):
-        """Forget what a partition's leader had not logged: it has restarted, or is another node."""
-        self.leases_unknown_until = self.now + 0.5
+    def change_leader(self, partition, resumed):
+        """Forget what a partition's leader had not logged: it has restarted, or is another node.
+
+        The `resumed` pairs of group and event go on running, because their consumers report them.
+        """
+        if any(group.consumer != "native" for group in self.groups.values()):
+            self.leases_unknown_until = self.now + 0.5  # Nobody can ask those that pull.
         for group in self.groups.values():
             group.overtaken.clear()
             for event in self.fired[partition]:
-                if (outcome := group.outcomes[event]).state in UNFINISHED:
+                outcome = group.outcomes[event]
+                if outcome.state in UNFINISHED and (group.name, event) not in resumed:
                     outcome.attempt = outcome.logged_attempt
                     outcome.state = "waiting" if outcome.attempt == 1 else "retrying"
 

@@ -16,7 +16,7 @@ from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
 from tests.spec.entrances import ENTRANCES, Kafka, commit, http_event
 from tests.spec.model import Content, Effect, Model
-from tests.spec.world import HOUR_MS, TOPIC, to_ms
+from tests.spec.world import GRACE_S, HOUR_MS, TOPIC, to_ms
 from tests.support.webhooks import URL
 
 #: The events of a flood, and the Python calls that passing over one of them may cost.
@@ -453,14 +453,21 @@ class Rules:
             self._posts.update(event.content.payload for event in model.settle())
             await eventually(audit.fired, self.world, model)
 
-    async def restart(self, how, partition):
+    async def restart(self, how, partition, resume=False):
+        """Restart a leader. With `resume`, the consumers stay, and keep what they are running."""
         if self.world.cluster and how == "restore":
             return
         self._cover("restart", self.model.events)
-        await self._close_all()
+        resume = resume and how != "restore"
+        if not resume:
+            await self._close_all()
         await trio.sleep(0.3)
         await self.world.restart(how, partition)
-        await self._note_new_leaders(restarted=not self.world.cluster)
+        if how == "stop":  # The receipts of pulled events outlast the grace period then.
+            await self._outwait_grace()
+        resumed = await self._resume_all() if resume or how == "stop" else ()
+        await self._outwait_grace()
+        await self._note_new_leaders(resumed, restarted=not self.world.cluster)
         for group in self.model.groups.values():
             if how == "restore" and group.consumer == "webhook":  # Backups leave out its secret.
                 await self.world.db.webhooks.rotate(TOPIC, group.name)
@@ -473,13 +480,32 @@ class Rules:
             await trio.sleep(0.3)
             await self.world.strand(self.model.home(content.id, content.key), http_event(content))
             self.model.note_texts(content)
+            await self._outwait_grace()
             await self._note_new_leaders()
 
-    async def _note_new_leaders(self, *, restarted=False):
+    async def _resume_all(self):
+        """Extend the lease of every running event, which must succeed. Return those events."""
+        model = self.model
+        running = [
+            (name, event)
+            for name, event in self.held
+            if model.groups[name].outcomes[event].state == "running"
+        ]
+        for name, event in running:
+            await self._consumers[name].extend(self.held[name, event])
+        return running
+
+    async def _outwait_grace(self):
+        if any(group.consumer != "native" for group in self.model.groups.values()):
+            await trio.sleep(GRACE_S + 0.1)
+        elif any(consumer.is_open for consumer in self._consumers.values()):
+            await trio.sleep(0.5)  # Subscribers end it early.
+
+    async def _note_new_leaders(self, resumed=(), *, restarted=False):
         before, self._epochs = self._epochs, await self.world.epochs()
         for partition, epoch in enumerate(self._epochs):
             if restarted or epoch != before[partition]:
-                self.model.lose_leases(partition)
+                self.model.change_leader(partition, resumed)
                 self.held = {
                     (name, event): got
                     for (name, event), got in self.held.items()

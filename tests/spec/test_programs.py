@@ -196,3 +196,11 @@ def test_releasing_an_event_that_another_group_has_given_up():
     withdraw = step("cancel", via="native", id="e1", key="ann", reach="queued")
     release = step("release", group="g", index=0)
     check(group(), group(name="h"), publish(1), RECEIVE, withdraw, release, AUDIT)
+
+
+@pytest.mark.parametrize("how", ["stop", "crash"])
+@pytest.mark.parametrize("consumer", ["native", "http"])
+def test_a_running_event_keeps_its_key_through_a_restart(consumer, how):
+    restart = step("restart", how=how, partition=0, resume=True)
+    before = [group("keyed", consumer), publish(1), publish(2), RECEIVE]
+    check(*before, restart, RECEIVE, AUDIT, nack(), RECEIVE, AUDIT)

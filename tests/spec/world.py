@@ -20,6 +20,8 @@ from tests.support.webhooks import ALLOW, Internet
 
 TOPIC = "t"
 HOUR_MS = 3_600_000
+#: The default `lease_grace`.
+GRACE_S = 5
 #: Small limits, so that short programs write checkpoints and read events back from the disk.
 SMALL = {"checkpoint_bytes": 4096, "record_cache_bytes": 4096, "segment_bytes": 1 << 20}
 

@@ -17,8 +17,8 @@ def test_tags_are_unique_also_among_peer_messages() -> None:
     assert len(set(tags)) == len(tags)
 
 
-def test_every_message_fits_an_array_with_a_header_of_one_byte() -> None:
-    assert all(len(kind.__struct_fields__) + 1 <= 15 for kind in KINDS)
+def test_every_large_message_fits_an_array_with_a_header_of_one_byte() -> None:
+    assert all(len(kind.__struct_fields__) + 1 <= 15 for kind in KINDS if kind.large)
 
 
 def test_a_message_is_an_array_that_begins_with_its_tag() -> None:

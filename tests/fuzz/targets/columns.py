@@ -5,6 +5,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import msgspec
@@ -123,7 +124,7 @@ def _reply(data: bytes) -> Feature:
 def _read(message: Any) -> int | None:
     match message:
         case m.Deliver():
-            chunk = Chunk(message, None)  # type: ignore[arg-type]  # never acked
+            chunk = Chunk(message, SimpleNamespace(account=None))  # It is never acked.
             return min(
                 5, len([chunk.positions[i] + chunk.attempts[i] for i in range(chunk.batch.count)])
             )

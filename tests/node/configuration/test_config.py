@@ -66,6 +66,7 @@ OTHER = {
     "retention": "9d",
     "retention_bytes": "3GiB",
     "ack_timeout": "1.5s",
+    "lease_grace": "2s",
     "max_attempts": "7",
     "backoff": "250ms",
     "backoff_max": "2h",

@@ -56,7 +56,7 @@ async def crashes(node, poison, *, concurrency=1, topics=("t",), addresses=("",)
             for topic in topics:
                 nursery.start_soon(subscribe, topic)
                 await trio.sleep(0.01)
-    await trio.sleep(0.1)
+    await trio.sleep(0.6)  # The node waits half a second for a reconnect.
     return life.cancel_called
 
 
@@ -360,7 +360,7 @@ async def test_an_event_that_was_only_reserved_is_never_blamed_for_a_crash(autoj
                 connection._outbox.push = lambda _: None
                 connection._outbox.take_nowait()
                 life.cancel()
-        await trio.sleep(0.1)
+        await trio.sleep(0.6)
 
     async with queue(autojump_clock, 5, max_attempts=1) as (node, db):
         for _ in range(5):

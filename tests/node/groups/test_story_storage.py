@@ -26,7 +26,7 @@ async def test_an_acked_event_leaves_no_record_or_row_of_its_own(autojump_clock)
         assert await drained(db) == "abc"
         assert leader(node).state.outcomes.marks(0, 3) == []
     kinds = {record.kind for record in open_log(node.disk).scan()}
-    assert kinds == {Kind.EPOCH, Kind.GROUP, Kind.PUBLISH, Kind.FIRE, Kind.SETTLE}
+    assert kinds == {Kind.EPOCH, Kind.GROUP, Kind.ROSTER, Kind.PUBLISH, Kind.FIRE, Kind.SETTLE}
 
 
 async def test_outcomes_last_as_long_as_their_events(clock):

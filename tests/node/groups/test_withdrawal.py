@@ -207,7 +207,8 @@ async def test_a_due_retry_is_not_stopped_while_its_lease_may_have_been_lost(aut
         async with consume(db, mode="shared") as events:
             await (await anext(events)).nack("1h")
             await (await anext(events)).nack(1)
-        await node.restart()
+            await node.crash()
+        await node.start()
         await trio.sleep(2)
         assert (await db.cancel("t", "a", retries=True)).outcome == "partly_cancelled"
         with pytest.raises(Overloaded, match="before a restart"):

@@ -78,6 +78,7 @@ def example_records() -> list[Draft]:
             {b"p": Producer(Identity(7, 0), None, 99, Status.OPEN, 1)}, second, 1
         ),
         producer_records.hold(b"p", [offset], second, 1),
+        records.roster(records.RosterChange("g", (1).to_bytes(8, "little")), second, 1),
         records.seal(second, 1),
     ]
 

@@ -69,6 +69,7 @@ async def test_a_zombie_commits_nothing(autojump_clock, cause):
         zombie = await anext(events)
         if cause == "crash":
             await node.crash()
+            await trio.sleep(6)
             await node.start()
         elif cause == "reset":
             await trio.sleep(0.01)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 from chronosdb.client.consuming.credits import NodeCredits
@@ -66,6 +67,11 @@ class Attachment:
         #: Whether the node supports releases, claims and idle reports.
         self.cooperative = connection.welcome.feature_level >= _COOPERATIVE_LEVEL
         self.can_postpone = connection.welcome.feature_level >= _POSTPONING_LEVEL
+        #: Whether leases can move from and to this node.
+        self.can_resume = connection.welcome.feature_level >= m.HeldLeases.level
+        #: The node's leader epoch by partition, and the partitions that have a later leader.
+        self.epochs: dict[int, int] = {}
+        self.deposed: set[int] = set()
         #: Whether an idle handler was reported since the last delivery.
         self.idle = False
         #: Set when the consumer has left the node, which ends its leases there.
@@ -88,7 +94,13 @@ class Attachment:
         return not (self.detached or self.connection.lost.is_set())
 
     def subscribe(
-        self, options: SubscriptionOptions, credits_: int, sink: Sink, leave: Callable[[], object]
+        self,
+        options: SubscriptionOptions,
+        credits_: int,
+        sink: Sink,
+        leave: Callable[[], object],
+        *,
+        holds_nothing: bool,
     ) -> ResponseFuture:
         """Join the consumer group; see `Connection.bind` for the callbacks."""
         self._buffer_bytes = options.buffer_bytes
@@ -109,6 +121,8 @@ class Attachment:
                 host=options.host[:MAX_LABEL_CHARS].encode(errors="replace").decode(),
                 pid=options.pid,
                 inquiries=True,
+                resumes=True,
+                holds_nothing=holds_nothing,
             )
         )
 
@@ -157,16 +171,17 @@ class Attachment:
                 self._awaited.add(reply)
         return replies
 
-    def nack(self, partition: int, position: int, attempt: int, verdict: Verdict) -> ResponseFuture:
+    def nack(self, source: Source, position: int, attempt: int, verdict: Verdict) -> ResponseFuture:
         """Request redelivery of one event, or its dead-lettering."""
+        partition, since_ms = source
         return self.connection.send_request(
             lambda request: m.Nack(
-                request, self.subscription, partition, position, attempt, *verdict
+                request, self.subscription, partition, position, attempt, *verdict, since_ms
             )
         )
 
     def extend(
-        self, partition: int, runs: Iterable[Run], attempt: int, extend_ms: int, *, started: bool
+        self, source: Source, runs: Iterable[Run], attempt: int, extend_ms: int, *, started: bool
     ) -> ResponseFuture:
         """Ask the node to extend the ack deadline of several events in one partition.
 
@@ -177,11 +192,12 @@ class Attachment:
             lambda request: m.Extend(
                 request,
                 self.subscription,
-                partition,
+                source.partition,
                 encode_runs(runs),
                 attempt,
                 extend_ms,
                 started,
+                source.since_ms,
             )
         )
 
@@ -207,6 +223,24 @@ class Attachment:
         """Answer an inquiry. The node takes the events that do not fit as started."""
         packed = encode_runs(runs[:MAX_RUNS])
         self.connection.send_one_way(lambda: m.Buffered(self.subscription, serial, packed))
+
+    def report_leases(
+        self, request: m.AskLeases, running: list[list[int]], finished: list[Run]
+    ) -> None:
+        """Answer a request for leases, in as many messages as that takes."""
+        count = max(len(running), len(finished), 1)
+        for start in range(0, count, MAX_RUNS):
+            stop = start + MAX_RUNS
+            part = partial(
+                m.HeldLeases,
+                self.subscription,
+                request.partition,
+                request.serial,
+                running=encode_runs(running[start:stop]),
+                finished=encode_runs(finished[start:stop]),
+                more=stop < count,
+            )
+            self.connection.send_one_way(part)
 
     def report_idle(self) -> None:
         """Tell the node that the application waits for events, unless it knows that already."""

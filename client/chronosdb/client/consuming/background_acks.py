@@ -49,6 +49,11 @@ class BackgroundAcks:
             self._sent[reply] = source, [run]
             reply.then(partial(self._on_response, reply))
 
+    def unconfirmed(self, source: Source) -> list[Run]:
+        """Return the events of one source whose ack no node has confirmed."""
+        sent = [run for of, runs in self._sent.values() if of == source for run in runs]
+        return sent + self._unsent.get(source, [])
+
     async def run(self) -> None:
         """Retry the acks that could not be sent, until cancelled."""
         while True:

@@ -26,12 +26,14 @@ class Chunk:
 
     __slots__ = (
         "aborted",
+        "account",
         "attachment",
         "attempts",
         "batch",
         "claiming",
         "end",
         "handed",
+        "has_moved",
         "lease_s",
         "marks",
         "nbytes",
@@ -54,6 +56,10 @@ class Chunk:
         count = self.batch.count
         #: The subscription that holds the leases.
         self.attachment = attachment
+        #: The credits that the events use. They stay with the node that delivered them.
+        self.account = attachment.account
+        #: Whether only the started events have kept their leases.
+        self.has_moved = False
         self.partition = message.partition
         self.sent_ms = message.sent_ms
         #: The group's incarnation. Acks must not count after a group reset.
@@ -79,6 +85,21 @@ class Chunk:
         self.running: set[int] = set()
         #: The events whose transaction was cancelled. Their enclosing block must not ack them.
         self.aborted: frozenset[int] = frozenset()
+
+    def narrowed(self, start: int, stop: int) -> Chunk:
+        """Drop all events of a new chunk but those at [start, stop), and return the chunk."""
+        self.lose(0, start)
+        self.lose(stop, self.end)
+        self.handed = start
+        self.end = stop
+        self.nbytes = 0
+        return self
+
+    def set_attempt(self, index: int, attempt: int) -> None:
+        """Let an event continue under the lease of a later delivery."""
+        if self.attempts.readonly:
+            self.attempts = memoryview(bytearray(self.attempts)).cast("H")
+        self.attempts[index] = attempt
 
     def is_open(self) -> bool:
         """Return whether any event still awaits an ack or nack."""
@@ -134,6 +155,18 @@ class Slice(NamedTuple):
         newly = marks.count(OPEN, self.start, self.stop)
         marks[self.start : self.stop] = b"\x01" * (self.stop - self.start)
         return newly
+
+    def events(self) -> list[Slice]:
+        """Return a slice for each event."""
+        return [Slice(self.chunk, index, index + 1) for index in range(self.start, self.stop)]
+
+    def was_left_behind(self, holder: Attachment | None) -> bool:
+        """Tell whether an event's lease ended before `holder` took over the partition.
+
+        A lease that `holder` has on such an event, even with the same attempt, is another delivery.
+        """
+        is_elsewhere = self.chunk.has_moved or self.chunk.attachment is not holder
+        return is_elsewhere and EXPIRED in self.chunk.marks[self.start : self.stop]
 
     def runs(self) -> list[Run]:
         """Return the sequence numbers of this slice's events as half-open (start, stop) ranges.

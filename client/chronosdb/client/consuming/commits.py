@@ -9,6 +9,7 @@ from __future__ import annotations
 from array import array
 from collections import deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -19,6 +20,7 @@ from chronosdb.client.consuming.attachment import Attachment, Source, Subscripti
 from chronosdb.client.consuming.chunk import SETTLED, Slice
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
@@ -135,14 +137,7 @@ class CommitSender:
             nonlocal may_split
             # A later refusal proves nothing about the first attempt.
             splits, may_split = may_split, False
-            connection = chunk.attachment.connection
-            subscription: int | None = chunk.attachment.subscription
-            if (
-                self.membership.attached(where.number) is not chunk.attachment
-                or connection.lost.is_set()
-            ):
-                # The leases are gone, but an earlier attempt may have been committed.
-                connection, subscription = await cluster.connection(where), None
+            connection, subscription = await self._route(slices, where)
             fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
             try:
                 reply = connection.send_request(
@@ -155,6 +150,18 @@ class CommitSender:
                 raise
 
         return warn_of_dropped(await self.membership.retry(attempt))
+
+    async def _route(
+        self, slices: Sequence[Slice], where: Partition
+    ) -> tuple[Connection, int | None]:
+        """Return the connection to the leader, and the subscription there that has the leases."""
+        with suppress(LeaseLost):
+            holder = await self.membership.lease_holder(slices[0].chunk)
+            is_leader = holder is self.membership.attached(where.number)
+            if is_leader and not any(part.was_left_behind(holder) for part in slices):
+                return holder.connection, holder.subscription
+        # The leases are gone, but an earlier attempt may have been committed.
+        return await self.cluster.connection(where), None
 
 
 def _leases(slices: Sequence[Slice]) -> memoryview:

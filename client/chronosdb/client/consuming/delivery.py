@@ -91,7 +91,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """The number of this delivery attempt within the group, starting at 1.
 
         It also grows after a release, a consumer crash or a nack that does not count. A number can
-        repeat if the node crashed while the event was in flight.
+        repeat if the event was lost together with its consumer and its node.
         """
         return self._chunk.attempts[self._index]
 
@@ -128,11 +128,13 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def _start_locally(self) -> bool:
         """Start the event if that needs no request, and tell whether it did. Thread-safe."""
         chunk, index = self._chunk, self._index
-        needs_claim = index in chunk.reserved and any(chunk.suspicion[index : index + 1])
+        is_reserved = index in chunk.reserved
+        needs_claim = is_reserved and any(chunk.suspicion[index : index + 1])
         if needs_claim or not chunk.is_leased(index):
             return False
         chunk.reserved.discard(index)
-        return True
+        # The event loop may be giving up the reserved events just now. Only it can tell then.
+        return not (is_reserved and chunk.has_moved)
 
     async def ack(self) -> None:
         """Acknowledge the event so that it is not delivered to this group again.

@@ -9,6 +9,7 @@ from contextlib import suppress
 import anyio
 
 from chronosdb.client.consuming.activity import ActivityTracker
+from chronosdb.client.consuming.attachment import Attachment
 from chronosdb.client.consuming.chunk import ISOLATED, OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock
@@ -58,6 +59,8 @@ class Inbox:
         #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
         self._isolated: Slice | None = None
         self._isolated_changed = Signal()
+        #: Grants the nodes credits that became free without the application's doing.
+        self.on_freed: Callable[[], None] = lambda: None
 
     @property
     def closed(self) -> bool:
@@ -72,9 +75,28 @@ class Inbox:
 
     def drop(self, account: NodeCredits) -> None:
         """Discard the events buffered from one node. They will be redelivered."""
-        for chunk in [chunk for chunk in self._chunks if chunk.attachment.account is account]:
+        for chunk in [chunk for chunk in self._chunks if chunk.account is account]:
             self._truncate(chunk, chunk.handed)
         self.credits.detach(account)
+        self.leases.orphans.update(chunk for chunk in self.leases if chunk.account is account)
+
+    def move(self, chunk: Chunk, attachment: Attachment) -> dict[int, float]:
+        """Move the live leases of a batch's started events to another node, and give up the others.
+
+        Return the seconds that are left of each lease, by the index of its event.
+        """
+        chunk.has_moved = True  # First, because another thread may be starting a reserved event.
+        if chunk.handed < chunk.end:
+            self._release_from(chunk, chunk.handed)
+        unstarted = [i for i in sorted(chunk.reserved | chunk.claiming) if chunk.marks[i] == OPEN]
+        chunk.release(unstarted, "unstarted")
+        chunk.attachment = attachment
+        self.leases.orphans.add(chunk)
+        lost = sum(chunk.lose(index, index + 1) for index in unstarted)
+        kept = dict(self.leases.remaining(chunk, attachment.connection.received_s))
+        lost += sum(chunk.lose(index, index + 1) for index in chunk.held() if index not in kept)
+        self._free(chunk, lost)
+        return kept
 
     def release(self, chunk: Chunk, indices: Iterable[int], cause: m.ReleaseCause) -> None:
         """Return events that were taken to the group, unless they are settled or timed out."""
@@ -103,7 +125,7 @@ class Inbox:
             [
                 position
                 for chunk in self._chunks
-                if chunk.partition == partition and chunk.attachment.account is account
+                if chunk.partition == partition and chunk.account is account
                 for position in chunk.positions[chunk.handed : chunk.end]
             ]
         )
@@ -121,7 +143,7 @@ class Inbox:
         self._failure = failure
         self._end_isolation()
         for chunk in list(self._chunks):
-            self.drop(chunk.attachment.account)
+            self.drop(chunk.account)
         self._notify()
 
     def receive(self, chunk: Chunk) -> None:
@@ -130,14 +152,14 @@ class Inbox:
         Raises:
             ProtocolError: the node sent more events than flow control allowed.
         """
-        self.credits.receive(chunk.attachment.account, chunk.batch.count)
+        self.credits.receive(chunk.account, chunk.end - chunk.handed)
         self._chunks.append(chunk)
         if chunk.lease_s < self._lease_s:
             self._shortened.fire()
         self._lease_s = chunk.lease_s
         self.leases.begin(chunk, chunk.attachment.connection.received_s)
         if self.closing.is_set:
-            self._release_from(chunk, 0)
+            self._release_from(chunk, chunk.handed)
         self._notify()
 
     async def wait(self) -> None:
@@ -237,7 +259,7 @@ class Inbox:
 
     def _hand_out(self, chunk: Chunk, stop: int, now_s: float) -> None:
         """Take the events of the first buffered batch out of the buffer, up to index `stop`."""
-        self.credits.hand_out(chunk.attachment.account, stop - chunk.handed)
+        self.credits.hand_out(chunk.account, stop - chunk.handed)
         self.leases.hand_out(chunk, now_s)
         chunk.handed = stop
         if stop == chunk.end:
@@ -278,13 +300,13 @@ class Inbox:
         if chunk.handed == end:
             self._chunks.remove(chunk)
             chunk.attachment.free(chunk.nbytes)
-        self.credits.hand_out(chunk.attachment.account, count)
+        self.credits.hand_out(chunk.account, count)
         self._free(chunk, count)
         self._notify()  # An event that waited to run alone may have blocked the buffer.
 
     def _free(self, chunk: Chunk, count: int) -> None:
         """Free the credits of `count` events that have left the buffer and are no longer open."""
-        self.credits.settle(chunk.attachment.account, count)
+        self.credits.settle(chunk.account, count)
         self.leases.check(chunk)
         if not self.credits.held:
             if self._isolated is not None:

@@ -8,11 +8,12 @@ runtime. A fast consumer acks before any renewal is needed.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Final
 
-from chronosdb.client.consuming.attachment import Attachment
+from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.consuming.runs import Run, runs_of
 
@@ -48,7 +49,7 @@ class Renewal:
     """
 
     attachment: Attachment
-    partition: int
+    source: Source
     attempt: int
     lease_s: float
     #: Whether the application has started the events.
@@ -69,6 +70,8 @@ class Leases:
         self._max_runtime_s = max_runtime_s
         #: Invariant: has exactly the chunks in which an event is open.
         self._by_chunk: dict[Chunk, _Lease] = {}
+        #: Those of a former leader or connection. Their events may come again as first attempts.
+        self.orphans: set[Chunk] = set()
         #: True if all leases have expired. Checks pause until the application acts.
         self.stale = False
 
@@ -92,6 +95,25 @@ class Leases:
         """Check whether a batch still awaits any ack or nack; if not, forget its ack deadline."""
         if not chunk.is_open():
             self._by_chunk.pop(chunk, None)
+            self.orphans.discard(chunk)
+
+    def running(self, chunk: Chunk, now_s: float) -> list[int]:
+        """Return the indices of the started events whose leases are still being renewed."""
+        limits_s = self._by_chunk[chunk].limits_s
+        started = chunk.running - chunk.reserved
+        return [i for i in chunk.held() if i in started and now_s < limits_s.get(i, math.inf)]
+
+    def remaining(self, chunk: Chunk, now_s: float) -> Iterator[tuple[int, float]]:
+        """Yield each event that the application has in time, with the seconds that it may take."""
+        if (lease := self._by_chunk.get(chunk)) is None:
+            return
+        left_s = max(lease.held_until_s, lease.taken_s + chunk.lease_s) - now_s
+        running = set(self.running(chunk, now_s))
+        for index in chunk.held():
+            if index in running:
+                yield index, max(left_s, chunk.lease_s)
+            elif left_s > 0:
+                yield index, left_s
 
     def extend(self, chunk: Chunk, until_s: float) -> None:
         """Record a lease extension of an event that the application has."""
@@ -101,12 +123,12 @@ class Leases:
 
     def due(self, now_s: float) -> list[Renewal]:
         """Return the requests to extend ack deadlines that are due to be sent now."""
-        due: dict[tuple[Attachment, int, int, float, bool], Renewal] = {}
+        due: dict[tuple[Attachment, Source, int, float, bool], Renewal] = {}
         for chunk, lease in self._by_chunk.items():
             if now_s < lease.since_s + chunk.lease_s / CHECKS_PER_LEASE:
                 continue
             for index, lease_s, started in self._wanted(chunk, lease, now_s):
-                key = chunk.attachment, chunk.partition, chunk.attempts[index], lease_s, started
+                key = chunk.attachment, chunk.source, chunk.attempts[index], lease_s, started
                 renewal = due.get(key) or due.setdefault(key, Renewal(*key, now_s))
                 renewal.indices.setdefault(chunk, []).append(index)
         return list(due.values())
@@ -134,8 +156,15 @@ class Leases:
         return self._by_chunk[chunk].buffered_until_s <= now_s
 
     def expired(self, now_s: float) -> list[Chunk]:
-        """Return the batches in which all events handed out are past their ack deadline."""
-        expired = [chunk for chunk, lease in self._by_chunk.items() if lease.held_until_s <= now_s]
+        """Return the batches in which all events handed out are past their ack deadline.
+
+        A running event is not, even if no node has renewed its lease: the next leader may resume it.
+        """
+        expired = [
+            chunk
+            for chunk, lease in self._by_chunk.items()
+            if lease.held_until_s <= now_s and not self.running(chunk, now_s)
+        ]
         drained = sum(chunk.handed == chunk.end for chunk in expired)
         self.stale = 0 < drained == len(self._by_chunk)
         return expired

@@ -1,8 +1,8 @@
 """Group membership across all nodes that lead a topic's partitions.
 
 A background task keeps one subscription per leader, and unsubscribes while the application has
-stopped consuming. An ack is valid on any connection, so it goes to the current leader. A nack or a
-deadline extension is valid only on the connection that delivered the event.
+stopped consuming. Acks, nacks and deadline extensions go to the current leader. Before feature level
+4, only an ack is valid on another connection than the one that delivered the event.
 """
 
 from __future__ import annotations
@@ -21,7 +21,9 @@ from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.leases import Renewal
 from chronosdb.client.consuming.node_subscription import NodeSubscription
+from chronosdb.client.consuming.resuming import Resumer
 from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.network.connection import CLUSTER_QUIET_S
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.runtime.backoff import Backoff
@@ -43,6 +45,8 @@ FIRST_REFRESH_S: Final = 0.5
 ROTATION_S: Final = 0.1
 #: The delay before the nodes are told that the application waits for events.
 IDLE_S: Final = 0.1
+#: A leader that leaves a keepalive ping unanswered for this long may have been replaced.
+SILENT_S: Final = 0.5
 
 
 class Membership:
@@ -68,6 +72,8 @@ class Membership:
         #: Fires when a node has no credits, while others do.
         self._starved = Signal()
         self.acks = BackgroundAcks(self.attached)
+        self.resumer = Resumer(inbox, self.acks, self._attachments)
+        inbox.on_freed = self.return_credits
         inbox.activity.on_return = self._changed.fire
 
     @property
@@ -92,6 +98,7 @@ class Membership:
                     await self._cluster.refresh(self._options.topic)
                 async with anyio.create_task_group() as tasks:
                     tasks.start_soon(self._watch_leaders)
+                    tasks.start_soon(self._watch_silence)
                     tasks.start_soon(self._rotate_credits, tasks)
                     tasks.start_soon(self._keep_leases)
                     tasks.start_soon(self._report_idleness)
@@ -174,7 +181,7 @@ class Membership:
         return attachment
 
     async def settled(self, number: int, attachment: Attachment, reply: ResponseFuture) -> None:
-        """Wait until the leader of partition `number` has confirmed an ack request.
+        """Wait until the leader of partition `number` has confirmed an ack, nack or extension.
 
         Raise NotLeader if another node becomes the leader first.
         """
@@ -183,6 +190,18 @@ class Membership:
             return
         partition = Partition(self._options.topic, number)
         await self._cluster.response(partition, attachment.connection, reply, m.Done)
+
+    async def lease_holder(self, chunk: Chunk) -> Attachment:
+        """Wait for the subscription on which the leases of some events can be used.
+
+        Raises:
+            LeaseLost: there can be none, because the consumer has left or a node is too old.
+        """
+        if chunk.attachment.can_resume and not self._inbox.ended:
+            current = await self.attachment(chunk.partition)
+            if current.can_resume:
+                return current
+        return self.require_live(chunk.attachment)
 
     def require_live(self, attachment: Attachment) -> Attachment:
         """Check that the subscription that delivered an event is still connected, and return it.
@@ -229,6 +248,9 @@ class Membership:
         leaders = [address for address in self._leaders() if address]
         # If no leader is known, stay on the previous leaders: they may be re-elected.
         wanted = dict.fromkeys(leaders or self._subscriptions or [""])
+        for address, subscription in self._subscriptions.items():
+            if address and address not in wanted and subscription.has_leases:
+                wanted[address] = None  # Until another leader has them. The cache may be stale.
         if self._inbox.activity.stalled:
             wanted.clear()
         for address in [address for address in self._subscriptions if address not in wanted]:
@@ -240,6 +262,7 @@ class Membership:
                 number=self._next_number(),
                 options=self._options,
                 inbox=self._inbox,
+                resumer=self.resumer,
                 changed=self._changed.fire,
             )
             tasks.start_soon(self._run_subscription, subscription)
@@ -265,6 +288,16 @@ class Membership:
         while True:
             await self._cluster.leaders.changed.wait()
             self._changed.fire()
+
+    async def _watch_silence(self) -> None:
+        """Look for a silent leader's successor, whose grace period ends before the connection."""
+        while self._cluster.clustered:
+            now_s = anyio.current_time()
+            heard_s = min((one.connection.received_s for one in self._attachments()), default=now_s)
+            left_s = heard_s + CLUSTER_QUIET_S + SILENT_S - now_s
+            if left_s <= 0:
+                await self._cluster.refresh(self._options.topic)
+            await anyio.sleep(max(left_s, SILENT_S))
 
     async def _report_idleness(self) -> None:
         """Tell the nodes when the application waits, so that it gets events buffered elsewhere."""
@@ -311,7 +344,7 @@ class Membership:
         for start in range(0, len(runs), MAX_RUNS):
             part = runs[start : start + MAX_RUNS]
             attachment.extend(
-                renewal.partition, part, renewal.attempt, extend_ms, started=renewal.started
+                renewal.source, part, renewal.attempt, extend_ms, started=renewal.started
             ).then(on_response)
 
     # ---- credits of several nodes ------------------------------------------------------------
@@ -352,6 +385,9 @@ class Membership:
         return (
             Backoff(FIRST_REFRESH_S, REFRESH_S).delays_s(retry.unit) if stable else retry.delays_s()
         )
+
+    def _attachments(self) -> list[Attachment]:
+        return [one.attachment for one in self._subscriptions.values() if one.attachment]
 
     def _leaders(self) -> Sequence[str]:
         return self._cluster.leaders.all(self._options.topic) if self._cluster.clustered else ()

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from typing import Final
 
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled
 
 from chronosdb.client.consuming.attachment import Attachment, SubscriptionOptions
-from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.consuming.inbox import Inbox
+from chronosdb.client.consuming.resuming import Resumer
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import ChronosError, Conflict, NotFound
+from chronosdb.wire.errors import ChronosError, Conflict, ConnectionLost, NotFound
 from chronosdb.wire.limits import MAX_CREDITS
+
+#: The longest pause after a failed connection, which has a backoff of its own.
+_RECONNECT_POLL_S: Final = 0.1
 
 
 class NodeSubscription:
@@ -33,6 +37,7 @@ class NodeSubscription:
         number: int,
         options: SubscriptionOptions,
         inbox: Inbox,
+        resumer: Resumer,
         changed: Callable[[], None],
     ) -> None:
         self.account = inbox.credits.add()
@@ -51,6 +56,7 @@ class NodeSubscription:
         self._number = number
         self._options = options
         self._inbox = inbox
+        self._resumer = resumer
         #: Called when `confirmed` changes.
         self._changed = changed
 
@@ -90,6 +96,14 @@ class NodeSubscription:
             if chunk.attachment is attachment:
                 chunk.release(chunk.held(), cause)
         return attachment.unsubscribe()
+
+    @property
+    def has_leases(self) -> bool:
+        """Whether the application has events whose leases would end by leaving this node."""
+        attachment = self.attachment
+        if attachment is None or not attachment.can_resume:
+            return False
+        return any(chunk.attachment is attachment and chunk.held() for chunk in self._inbox.leases)
 
     def stop_deliveries(self) -> None:
         """Take back the node's unused credits, while staying subscribed for acks and renewals."""
@@ -134,23 +148,29 @@ class NodeSubscription:
                 if not error.retryable and not await self._is_lagging(error):
                     raise
                 self.last_error = error
-                await anyio.sleep(delay_s)
+                is_down = isinstance(error, ConnectionLost)
+                await anyio.sleep(min(delay_s, _RECONNECT_POLL_S) if is_down else delay_s)
         raise AssertionError("unreachable: the backoff sequence is infinite")
 
     async def _subscribe(self, attachment: Attachment) -> Attachment:
-        def receive(message: m.Deliver | m.Reclaim | m.Inquire) -> None:
-            if isinstance(message, m.Inquire):
+        def receive(message: m.Deliver | m.Reclaim | m.Inquire | m.AskLeases) -> None:
+            if isinstance(message, m.Deliver):
+                attachment.idle = False
+                attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
+                self._resumer.receive(message, attachment)
+            elif isinstance(message, m.Inquire):
                 self._answer(attachment, message)
-                return
-            attachment.idle = False
-            if isinstance(message, m.Reclaim):
+            elif isinstance(message, m.Reclaim):
+                attachment.idle = False
                 # In an ordered group, the partition has moved to another member.
                 self._inbox.share(message.partition, keep_half=self._options.mode != "ordered")
                 self._inbox.maybe_idle.set()
                 self.return_credits()
             else:
-                attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
-                self._inbox.receive(Chunk(message, attachment))
+                self._resumer.answer(attachment, message)
+                if self._inbox.leases.orphans:
+                    self._changed()  # The former leader may not be needed any more.
+                self._inbox.on_freed()
 
         if self._options.mode == "fair" and attachment.connection.welcome.feature_level < 2:
             raise Conflict("a fair group needs feature level 2: upgrade ChronosDB on the nodes")
@@ -158,7 +178,9 @@ class NodeSubscription:
         self.attachment = attachment
         granted = 0 if self._inbox.closing.is_set else self._inbox.credits.attach(self.account)
         leave = partial(self._unsubscribe, attachment, "interrupted")
-        await attachment.subscribe(self._options, granted, receive, leave).wait(m.Done)
+        await attachment.subscribe(
+            self._options, granted, receive, leave, holds_nothing=self._resumer.holds_nothing
+        ).wait(m.Done)
         if self.attachment is attachment:  # False if `leave` was called meanwhile.
             self.confirmed = True
             self._inbox.maybe_idle.set()

@@ -39,8 +39,8 @@ def merged(runs: Iterable[Run]) -> list[Run]:
     return result
 
 
-def encode_runs(runs: Iterable[Run]) -> memoryview:
-    """Encode (start, stop) ranges as pairs of little-endian int64."""
+def encode_runs(runs: Iterable[Sequence[int]]) -> memoryview:
+    """Encode (start, stop) ranges, with any further columns, as little-endian int64."""
     return memoryview(array("q", chain.from_iterable(runs)).tobytes())
 
 

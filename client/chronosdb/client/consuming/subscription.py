@@ -5,17 +5,17 @@ from __future__ import annotations
 import logging
 import math
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, Self
+from typing import Final, Self, TypeVar
 
 import anyio
 from anyio.abc import TaskGroup
 
 from chronosdb.client.arguments import check_count, check_credits, span_ms
 from chronosdb.client.consuming.attachment import Attachment, Source
-from chronosdb.client.consuming.chunk import OPEN, Slice
+from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
 from chronosdb.client.consuming.claims import claim
 from chronosdb.client.consuming.delivery import Delivery, DeliveryBatch
 from chronosdb.client.consuming.inbox import Inbox
@@ -26,12 +26,13 @@ from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.transaction import EffectList, TransactionBlock
-from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CREDITS, MAX_DELAY_MS
 
 logger = logging.getLogger(__name__)
+
+T = TypeVar("T")
 
 #: Each nack is a request. This limit leaves capacity for other requests on the connection.
 _NACKS_IN_FLIGHT: Final = 4096
@@ -42,6 +43,7 @@ _PAUSE_S: Final = 0.001
 _CLAIM_GRACE_S: Final = 1.0
 #: How long a reserved event waits for its claim, before it is returned to the group.
 _RESERVED_CLAIM_S: Final = 10.0
+_LEFT_BEHIND: Final = "the lease ended with a leader change or a lost connection"
 _ABORTED: Final = "the transaction or `with` block of the event was cancelled or failed"
 
 
@@ -199,6 +201,7 @@ class Subscription:
 
     async def ack_if_leased(self, event: Slice) -> bool:
         """Acknowledge an event unless its lease has ended; see `Delivery.start`."""
+        event.chunk.reserved.discard(event.start)
         try:
             await self._transactor.sender.commit((event,), EffectList())
         except ChronosError as error:
@@ -219,7 +222,12 @@ class Subscription:
         for part in slices:
             runs[part.chunk.source] += part.runs()
         self._settle(slices)
-        await self._membership.retry(lambda: self._ack_once(runs))
+        acking = self._membership.resumer.acking
+        acking[call := object()] = slices
+        try:
+            await self._membership.retry(lambda: self._ack_once(runs))
+        finally:
+            del acking[call]
 
     def ack_soon(self, event: Slice) -> None:
         """Acknowledge one event in the background; see `Delivery.ack_nowait`."""
@@ -263,10 +271,17 @@ class Subscription:
             raise Conflict(
                 "this node is too old for counts=False: upgrade it, or let the nack count"
             )
+        ended = {one for part in slices for one in self._left_behind(part)}
         self._settle(slices)
-        lost: list[LeaseLost] = []
-        for group in _nack_groups(slices):
-            lost += await self._membership.retry(partial(self._nack_once, group, verdict))
+        lost = [LeaseLost(_LEFT_BEHIND) for _ in ended]
+        if ended:
+            slices = [one for part in slices for one in part.events() if one not in ended]
+        with self._membership.resumer.nacking(slices):
+            for group in _nack_groups(slices):
+                try:
+                    lost += await self._with_leases(group, partial(self._nack_once, group, verdict))
+                except LeaseLost as error:
+                    lost.append(error)
         return lost
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
@@ -274,7 +289,8 @@ class Subscription:
         self._settle(slices)
         for part in slices:
             with suppress(LeaseLost):
-                self._send_nacks(part, Verdict(None, reason))
+                attachment = self._membership.require_live(part.chunk.attachment)
+                _send_nacks(attachment, part, Verdict(None, reason))
 
     def interrupt(self, slices: Sequence[Slice], error: BaseException) -> None:
         """Nack deliveries whose block was cancelled, or release them if that was a shutdown."""
@@ -282,7 +298,7 @@ class Subscription:
 
     async def extend(self, event: Slice, extend_ms: int) -> None:
         """Extend a delivered event's ack deadline; see `Delivery.extend`."""
-        await self._membership.retry(lambda: self._extend_once(event, extend_ms))
+        await self._with_leases((event,), partial(self._extend_once, event, extend_ms))
 
     def transact(self, slices: Sequence[Slice]) -> TransactionBlock:
         """Start a transaction that acknowledges deliveries; see `Delivery.transaction`."""
@@ -317,34 +333,55 @@ class Subscription:
 
     async def _nack_once(self, slices: Sequence[Slice], verdict: Verdict) -> list[LeaseLost]:
         lost: list[LeaseLost] = []
-        replies: list[ResponseFuture] = []
+        replies: list[tuple[Chunk, Attachment, ResponseFuture]] = []
         for part in slices:
             try:
-                replies += self._send_nacks(part, verdict)
+                holder = await self._membership.lease_holder(part.chunk)
+                replies += [(part.chunk, holder, one) for one in _send_nacks(holder, part, verdict)]
             except LeaseLost as error:
                 lost.append(error)
-        for reply in replies:
+        for sent in replies:
             try:
-                await _wait_for_lease_response(reply)
+                await self._lease_response(*sent)
             except LeaseLost as error:
                 lost.append(error)
         return lost
 
-    def _send_nacks(self, part: Slice, verdict: Verdict) -> list[ResponseFuture]:
-        attachment, chunk = self._membership.require_live(part.chunk.attachment), part.chunk
-        return [
-            attachment.nack(chunk.partition, chunk.positions[i], chunk.attempts[i], verdict)
-            for i in range(part.start, part.stop)
-        ]
+    def _left_behind(self, part: Slice) -> list[Slice]:
+        holder = self._membership.attached(part.chunk.partition)
+        if not part.was_left_behind(holder):
+            return []
+        return [one for one in part.events() if one.was_left_behind(holder)]
+
+    async def _with_leases(self, slices: Sequence[Slice], attempt: Callable[[], Awaitable[T]]) -> T:
+        """Retry a nack or an extension. Raise LeaseLost if no node takes over its leases in time."""
+        try:
+            return await self._membership.retry(attempt)
+        except ChronosError as error:
+            is_gone = not all(part.chunk.attachment.is_live for part in slices)
+            if error.retryable and (is_gone or isinstance(error, NotLeader)):
+                raise _leader_changed(error) from None
+            raise
+
+    async def _lease_response(
+        self, chunk: Chunk, holder: Attachment, reply: ResponseFuture
+    ) -> None:
+        """Wait for the response to a nack or an extension."""
+        try:
+            await self._membership.settled(chunk.partition, holder, reply)
+        except NotLeader as error:
+            if holder.can_resume:
+                raise
+            raise _leader_changed(error) from None
 
     async def _extend_once(self, event: Slice, extend_ms: int) -> None:
         chunk, index, _ = event
-        attachment = self._membership.require_live(chunk.attachment)
-        await _wait_for_lease_response(
-            attachment.extend(
-                chunk.partition, event.runs(), chunk.attempts[index], extend_ms, started=True
-            )
-        )
+        holder = await self._membership.lease_holder(chunk)
+        if event.was_left_behind(holder):
+            raise LeaseLost(_LEFT_BEHIND)
+        attempt = chunk.attempts[index]
+        reply = holder.extend(chunk.source, event.runs(), attempt, extend_ms, started=True)
+        await self._lease_response(chunk, holder, reply)
         self._inbox.extend(chunk, anyio.current_time() + extend_ms / 1000)
 
 
@@ -378,14 +415,16 @@ def _nack_groups(slices: Sequence[Slice]) -> Iterator[list[Slice]]:
     yield group
 
 
-async def _wait_for_lease_response(reply: ResponseFuture) -> None:
-    """Wait for the response to a nack or to an extension of an ack deadline.
+def _send_nacks(attachment: Attachment, part: Slice, verdict: Verdict) -> list[ResponseFuture]:
+    chunk = part.chunk
+    return [
+        attachment.nack(chunk.source, chunk.positions[i], chunk.attempts[i], verdict)
+        for i in range(part.start, part.stop)
+    ]
 
-    Raise LeaseLost if the node no longer leads the partition.
-    """
-    try:
-        await reply.wait(m.Done)
-    except NotLeader as error:
-        raise LeaseLost(
-            f"this consumer no longer holds the event after a leader change ({error.message})"
-        ) from None
+
+def _leader_changed(cause: ChronosError) -> LeaseLost:
+    return LeaseLost(
+        "no node has taken over the event's lease after a leader change or a lost connection, so"
+        f" the event may be redelivered ({cause.message})"
+    )

@@ -57,7 +57,7 @@ LOAN_PAUSE_S: Final = 0.1
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
 #: Receives a subscription's deliveries; raises ProtocolError if they are invalid.
-Sink: TypeAlias = Callable[[m.Deliver | m.Reclaim | m.Inquire], None]
+Sink: TypeAlias = Callable[[m.Deliver | m.Reclaim | m.Inquire | m.AskLeases], None]
 
 #: Receives a replay stream's messages; raises ProtocolError if they are invalid.
 ReplaySink: TypeAlias = Callable[[m.Replayed | m.ReplayEnd], None]
@@ -378,7 +378,7 @@ class Connection:
 
     def _dispatch(self, message: m.Message) -> None:
         match message:
-            case m.Deliver() | m.Reclaim() | m.Inquire():
+            case m.Deliver() | m.Reclaim() | m.Inquire() | m.AskLeases():
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.
                 if sink := self._sinks.get(message.subscription):
                     sink(message)

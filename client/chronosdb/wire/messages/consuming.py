@@ -58,6 +58,9 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     feature level 2 ignore both.
 
     `host` and `pid` name the client's process. With `inquiries`, the client answers `Inquire`.
+    With `resumes` and a `member`, it answers `AskLeases`, and so keeps its leases through a change
+    of leader or a reconnect. `holds_nothing` saves the wait for that answer: the member has neither
+    events nor unconfirmed acks.
     """
 
     subscription: SubscriptionId
@@ -73,6 +76,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     host: Label = ""
     pid: Count = 0
     inquiries: bool = False
+    resumes: bool = False
+    holds_nothing: bool = False
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -169,6 +174,8 @@ class Nack(Request[Done], frozen=True, array_like=True, tag=35):
     #: Whether the attempt counts towards `max_attempts`. Nodes below feature level 2 ignore this.
     counts: bool = True
     error: ErrorTrace | None = None
+    #: As in `Ack`. Without it, the lease must have been granted or resumed on this connection.
+    since_ms: Millis = 0
 
 
 class Extend(Request[Done], frozen=True, array_like=True, tag=36):
@@ -187,6 +194,8 @@ class Extend(Request[Done], frozen=True, array_like=True, tag=36):
     extend_ms: Annotated[int, Meta(ge=0, le=MAX_EXTEND_MS)]
     #: Whether a handler has the events, so that missing the deadline is a failure.
     started: bool = False
+    #: As in `Nack`.
+    since_ms: Millis = 0
 
 
 class Release(Request[Done], frozen=True, array_like=True, tag=120):
@@ -274,3 +283,36 @@ class Buffered(Message, frozen=True, array_like=True, tag=340):
     subscription: SubscriptionId
     serial: Count
     runs: memoryview
+
+
+class AskLeases(Message, frozen=True, array_like=True, tag=490):
+    """Ask a client which events of a partition it has from earlier leaders or connections.
+
+    It precedes the first delivery by the leader of `epoch`, which may wait for the `HeldLeases`.
+    Only deliveries with this `since_ms` count. The client must not start any that it leaves out.
+    """
+
+    subscription: SubscriptionId
+    partition: PartitionId
+    serial: Count
+    epoch: Count
+    since_ms: Millis
+
+
+class HeldLeases(Message, frozen=True, array_like=True, tag=491):
+    """The answer to `AskLeases`, or a part of it if `more` follow. There is no response.
+
+    `running` holds i64 (start, stop, attempt, lease_ms) for the ranges of events that handlers have.
+    `finished` holds the events whose ack is not confirmed yet, as `runs` does in `Ack`.
+    """
+
+    sender = "client"
+    large = True
+    level = 4
+
+    subscription: SubscriptionId
+    partition: PartitionId
+    serial: Count
+    running: memoryview
+    finished: memoryview
+    more: bool = False

@@ -248,7 +248,7 @@ class Node:
             nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
             nursery.start_soon(self._kafka.run, self.service)
             self._webhooks.start(nursery, self.service)
-            self._report_ready(identity, mode)
+            self._report_ready(identity, mode, backend.consumers)
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
@@ -280,12 +280,13 @@ class Node:
                 partial(certificate_problems, files, self._env.clock, identity.node_id)
             )
 
-    def _report_ready(self, identity: Identity, mode: NodeMode) -> None:
+    def _report_ready(self, identity: Identity, mode: NodeMode, consumers: Consumers) -> None:
         def disk_fault() -> str:
             if self._env.disk_watch.is_stalled():
                 return "DISK STALLED"
             return "DISK SLOW" if mode.has_slow_disk() else ""
 
+        consumers.grace_rules.serving_ms = self._env.clock.monotonic_ms()
         self._health.disk_fault = disk_fault
         self._health.has_lease = mode.may_lead
         self._health.in_sync = lambda: mode.metadata.view.is_in_sync(identity.node_id)
@@ -378,7 +379,7 @@ class Node:
         self, identity: Identity, mode: NodeMode, broker: Broker, server: Server, load: LoopLoad
     ) -> Backend:
         env, metadata, fanout = self._env, mode.metadata, mode.fanout
-        consumers = Consumers(broker, mode.owners)
+        consumers = Consumers(broker, mode.owners, self._config.lease_grace_ms)
         coordinator = Coordinator(metadata, fanout, consumers, mode.may_lead, env.random)
         details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
         schedules = Schedules(env, metadata, broker, fanout, mode.scheduler_leadership)

@@ -297,6 +297,13 @@ class Config:
         low="10ms",
         high="12h",
     )
+    lease_grace_ms: int = setting(
+        "5s",
+        DURATION,
+        "After a restart or failover, the longest wait for consumers to report their running events "
+        "before those are delivered again. 0s: do not wait.",
+        high="1h",
+    )
     max_attempts: int = setting(
         "5",
         INTEGER,

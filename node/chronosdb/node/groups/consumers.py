@@ -23,7 +23,9 @@ from chronosdb.node.groups.reports import AttachedMembers, GroupKey
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.groups.tally import Tally
 from chronosdb.node.metadata.metadata import Metadata
+from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import KeyedLock
@@ -53,6 +55,8 @@ class _Group:
     #: Generation of the metadata assignment that `owners` reflects.
     assignment: int = 0
     members: dict[str, Subscription] = field(default_factory=dict)
+    #: The same members by their entry on a roster, except those that cannot resume leases.
+    by_entry: dict[int, Subscription] = field(default_factory=dict)
     #: Ordered groups: the owner of each partition.
     owners: dict[int, str] = field(default_factory=dict)
 
@@ -60,7 +64,8 @@ class _Group:
 class Consumers:
     """The consumer groups that have members connected to this node."""
 
-    def __init__(self, broker: Broker, owners: Owners) -> None:
+    def __init__(self, broker: Broker, owners: Owners, grace_ms: int) -> None:
+        self.grace_rules = GraceRules(grace_ms, lambda: broker.feature_level >= FeatureLevel.V4)
         self._broker = broker
         self._owners = owners
         #: Invariant: every group has members.
@@ -111,8 +116,10 @@ class Consumers:
             if before is not None:
                 self.leave(before)
             group = self._group(member, opened)
-            member.joined = True
+            member.join()
             group.members[name] = member
+            if member.entry != LEGACY:
+                group.by_entry[member.entry] = member
             joined(None)
             self._members_changed(key, group)
             for partition in self._led_of(member.topic):
@@ -253,6 +260,7 @@ class Consumers:
             group, name = self._groups.get(key), self._owners.name(member)
             if group is not None and group.members.get(name) is member:
                 del group.members[name]
+                group.by_entry.pop(member.entry, None)
                 left.setdefault(key, []).append(member)
         for key, gone in left.items():
             group = self._groups[key]
@@ -265,6 +273,7 @@ class Consumers:
     def led(self, partition: Partition) -> None:
         """Start delivering to connected consumers from a partition that this node now leads."""
         self._led[partition.id.topic_id, partition.id.partition] = partition
+        partition.dispatcher.take_over(self.grace_rules)
         partition.dispatcher.failures.is_enabled = lambda: (
             self._broker.feature_level >= FeatureLevel.V2
         )
@@ -273,7 +282,7 @@ class Consumers:
                 self._open_in(key, group, partition)
 
     def deposed(self, partition: Partition) -> None:
-        """Stop serving a partition; its next leader redelivers the unacknowledged events."""
+        """Stop serving a partition; its next leader asks the members for their leases."""
         index = partition.id.partition
         if self._leads(partition):
             del self._led[partition.id.topic_id, index]
@@ -394,6 +403,7 @@ class Consumers:
             for member in members:
                 member.partitions.append(partition)
             partition.dispatcher.set_members(key[1], members, joined=bool(group.members))
+            partition.dispatcher.group(key[1]).grace.greet(group.by_entry)
 
     def _next_generation(self) -> int:
         self._last_generation += 1

@@ -146,6 +146,10 @@ class PullMember:
         """Nack, release or extend a lease, and return whether it was still held."""
         member, runs = self.subscription, [(lease.position, lease.position + 1)]
         group = dispatcher.group(self._group)
+        before = group.queue.leases(*runs[0])
+        group.resume(member, runs, lease.attempt, lease.since_ms)
+        if group.queue.leases(*runs[0]) != before:
+            member.set_holder(request.partition, lease.position, request.worker)
         # Another worker may have the same receipt, after a release or a failover.
         holder = member.holder(request.partition, lease.position)
         if request.worker is not None and holder not in {request.worker, member.worker}:

@@ -9,6 +9,7 @@ from typing import Final
 from typing_extensions import override
 
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.views.roster import PULLERS
 from chronosdb.wire import messages as m
 
 #: The entries of ended leases that a partition may have, beyond as many as there are leases.
@@ -27,6 +28,7 @@ class PullSubscription(Subscription):
         has_capacity: Callable[[], bool],
     ) -> None:
         super().__init__(member_id, request, "http", send, has_capacity)
+        self.entry = PULLERS
         #: The process whose pull is taking events.
         self.puller: m.WorkerInfo | None = None
         #: The process that last pulled an event, by partition and position.
@@ -41,6 +43,10 @@ class PullSubscription(Subscription):
         holders = self._holders[message.partition]
         holders.update(dict.fromkeys(message.positions.cast("q"), self.puller or self.worker))
         super().deliver(message, count)
+
+    def set_holder(self, partition: int, position: int, worker: m.WorkerInfo | None) -> None:
+        """Record the process that has resumed a lease."""
+        self._holders[partition][position] = worker or self.worker
 
     def forget_ended(self) -> None:
         """Drop the names of ended leases, once they outnumber the others."""

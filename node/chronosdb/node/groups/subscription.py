@@ -9,13 +9,22 @@ from typing import Final
 import trio
 from typing_extensions import override
 
-from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.members import LeaseReport, Member
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.views.roster import LEGACY, entry_of
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wire.limits import MAX_CREDITS, MAX_EXTEND_MS
-from chronosdb.wire.messages import Closing, Deliver, Inquire, Reclaim, Subscribe, WorkerInfo
+from chronosdb.wire.messages import (
+    AskLeases,
+    Closing,
+    Deliver,
+    Inquire,
+    Reclaim,
+    Subscribe,
+    WorkerInfo,
+)
 
 #: How long a client may take to say what its buffer holds.
 _INQUIRY_S: Final = 0.5
@@ -32,7 +41,7 @@ class Subscription(Member):
         member_id: int,
         request: Subscribe,
         client: str,
-        send: Callable[[Deliver | Reclaim | Inquire | Closing], None],
+        send: Callable[[Deliver | Reclaim | Inquire | AskLeases | Closing], None],
         has_capacity: Callable[[], bool],
         *,
         output: Budget | None = None,
@@ -47,6 +56,10 @@ class Subscription(Member):
         #: The unanswered inquiries by serial number, and the last number used.
         self._inquiries: dict[int, Future[RunSet]] = {}
         self._serial = 0
+        self.entry = entry_of(request.member) if request.resumes and request.member else LEGACY
+        self._holds_nothing = request.holds_nothing
+        #: The serial number and the callback of each partition's unanswered `AskLeases`.
+        self._lease_requests: dict[int, tuple[int, Callable[[LeaseReport], None]]] = {}
         self.subscription = request.subscription
         self.topic = request.topic
         self.group = request.group
@@ -75,6 +88,12 @@ class Subscription(Member):
         self.partitions: list[Partition] = []
         #: The dispatchers that wait for this member, as an ordered set.
         self._waiting: dict[Callable[[], None], None] = {}
+
+    def join(self) -> None:
+        """Record that the member is in its group from now on."""
+        self.joined = True
+        if self._holds_nothing:
+            self.empty_at_ms = trio.current_time() * 1000
 
     @override
     def holder(self, partition: int, position: int) -> WorkerInfo:
@@ -111,6 +130,22 @@ class Subscription(Member):
     def reclaim(self, partition: int) -> None:
         if not self.gone:
             self._send(Reclaim(self.subscription, partition))
+
+    @override
+    def ask_leases(
+        self, partition: int, epoch: int, since_ms: int, on_report: Callable[[LeaseReport], None]
+    ) -> None:
+        self._serial += 1
+        self._lease_requests[partition] = self._serial, on_report
+        self._send(AskLeases(self.subscription, partition, self._serial, epoch, since_ms))
+
+    def report_leases(self, partition: int, serial: int, report: LeaseReport) -> None:
+        """Take the client's answer to `AskLeases`, unless it has been asked again since."""
+        request = self._lease_requests.get(partition)
+        if request is not None and request[0] == serial:
+            if not report.more:
+                del self._lease_requests[partition]
+            request[1](report)
 
     async def inquire(self, partition: int, *, release: bool = False) -> RunSet:
         """Return the positions in the client's buffer, or have it `release` them.

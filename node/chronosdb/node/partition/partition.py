@@ -12,6 +12,7 @@ import trio
 
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.group import ignore
 from chronosdb.node.partition.delivering.withdrawal import Withdrawals
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.partition_id import PartitionId
@@ -19,6 +20,7 @@ from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.relay_gate import RelayGate
 from chronosdb.node.partition.stored.reader import first_since
+from chronosdb.node.partition.stored.records import RosterChange
 from chronosdb.node.partition.stored.relay_records import Entry, Numbered, Serial
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.trimming.trimmer import LogTrimmer
@@ -204,6 +206,8 @@ class Partition:
 
     def stop(self) -> None:
         """Begin a clean shutdown: finish queued writes, write a checkpoint and close the log."""
+        if self._replication is None:
+            self.dispatcher.hand_over()
         self._stopping = True
         self.trimmer.stop()
         self.dispatcher.stop()
@@ -315,6 +319,12 @@ class Partition:
         else:
             position = self.start_position(start)
             self.committer.submit(proposals.create_group(name, position, outcome))
+            self._begin_roster(name)
+
+    def _begin_roster(self, name: str) -> None:
+        """Give a new or reset group an empty roster. Without any, its leases count as unknown."""
+        if self.dispatcher.grace_rules.is_enabled():
+            self.committer.submit(proposals.roster(None, RosterChange(name), ignore))
 
     def reset_group(self, name: str, position: int, outcome: Outcome) -> None:
         """Move a consumer group's cursor to `position`, a sequence number in delivery order.
@@ -330,6 +340,7 @@ class Partition:
             outcome(error)
 
         self.committer.submit(proposals.reset_group(name, position, reset))
+        self._begin_roster(name)
 
     def end_group(self, name: str, outcome: Outcome) -> None:
         """Delete a group that has no members."""

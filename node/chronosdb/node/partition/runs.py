@@ -5,13 +5,14 @@ On the wire, each range is a half-open (start, stop) pair of 64-bit integers.
 
 from __future__ import annotations
 
+import struct
 from array import array
 from collections.abc import Iterable
 from itertools import chain
 
-from chronosdb.sched import RunSet
+from chronosdb.sched import ATTEMPTS_MAX, RunSet
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
-from chronosdb.wire.limits import MAX_ACK_RUNS
+from chronosdb.wire.limits import MAX_ACK_RUNS, MAX_EXTEND_MS
 
 
 def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
@@ -38,6 +39,21 @@ def decode_runs(raw: memoryview) -> list[tuple[int, int]]:
     # Without repeats, which would multiply the work. Given the set itself, `list` would reserve
     # room for every integer in it.
     return runs if flat == sorted(flat) else list(iter(RunSet(runs)))
+
+
+def decode_running(raw: memoryview) -> list[tuple[int, int, int, int]]:
+    """Decode and validate the leases in `HeldLeases`. Raises ProtocolError."""
+    if len(raw) % 32 or len(raw) > 32 * MAX_ACK_RUNS:
+        raise ProtocolError(f"a report holds up to {MAX_ACK_RUNS} leases of 32 bytes each")
+    leases = sorted(struct.iter_unpack("<qqqq", raw))
+    reached = 0
+    for start, stop, attempt, lease_ms in leases:
+        if not reached <= start < stop:
+            raise ProtocolError("reported leases must not be empty, negative or overlapping")
+        if not (1 <= attempt <= ATTEMPTS_MAX and 1 <= lease_ms <= MAX_EXTEND_MS):
+            raise ProtocolError("the attempt or the duration of a reported lease is out of range")
+        reached = stop
+    return leases
 
 
 def encode_runs(runs: Iterable[tuple[int, int]]) -> bytes:

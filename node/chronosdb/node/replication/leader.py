@@ -36,6 +36,8 @@ T = TypeVar("T")
 
 #: Time for a transfer target to catch up, and again for its election.
 _TRANSFER_S: Final = 1.0
+#: A transfer waits this long for the record of the leases. It only shortens the grace period.
+_HANDOVER_S: Final = 0.25
 _POLL_S: Final = 0.005
 #: The ratio of response times at which a leader prefers its other follower.
 _SLOWER: Final = 1.5
@@ -190,6 +192,8 @@ class Leadership(Replication, LeaderEpoch):
         if partition is None:
             # No writes to pause yet; do not wait for the initial apply, which can take minutes.
             return self._isr.has(to, self.log.end_lsn)
+        with trio.move_on_after(_HANDOVER_S):
+            await partition.dispatcher.hand_over_and_wait()
         partition.committer.pause(True)
         caught_up = False
         try:
@@ -219,6 +223,8 @@ class Leadership(Replication, LeaderEpoch):
         if self._partition is None:
             self.depose("the node is shutting down")
         else:
+            if not self._followers:  # Followers may have stopped too, and the write would hang.
+                self._partition.dispatcher.hand_over()
             self._partition.stop()
 
     def _end(self) -> None:

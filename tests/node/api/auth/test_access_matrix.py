@@ -34,6 +34,7 @@ CALLS = {
     "read_replay": ("read topic", (REPLAY,)),
     "grant_credits": ("consume session", (1, 1)),
     "report_buffered": ("consume session", (1, 1, memoryview(b""))),
+    "report_leases": ("consume session", (1, 0, 1, memoryview(b""), memoryview(b""))),
     "list_last_letters": ("read topic", ("t", 0, None, 1)),
     "history": ("describe cluster", ()),
     "report_idle": ("consume session", (1,)),

@@ -198,7 +198,7 @@ async def test_a_restart_keeps_acks_and_redelivers_the_rest(autojump_clock):
         await node.crash()
         await node.start()
         await settle(api, "ack", events[3:6])
-        assert sorted(ids(await pull(api, limit=9))) == sorted(ids(events[6:]))
+        assert sorted(ids(await pull(api, limit=9, wait=6))) == sorted(ids(events[6:]))
 
 
 async def test_python_consumers_share_a_group_unless_it_is_ordered(autojump_clock):

@@ -14,7 +14,8 @@ from chronosdb.node.api.resources import (
 )
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.delivering.group import Group
-from chronosdb.node.partition.runs import decode_runs, encode_runs
+from chronosdb.node.partition.delivering.members import LeaseReport
+from chronosdb.node.partition.runs import decode_running, decode_runs, encode_runs
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RunSet
 from chronosdb.wal import WalError
@@ -149,6 +150,7 @@ class SubscriptionOperations(BaseSession):
         final: bool = False,
         counts: bool = True,
         error: m.ErrorTrace | None = None,
+        since_ms: int = 0,
         done: Done[None],
     ) -> None:
         """Reject a delivery, to be retried after `delay_ms` (default: the topic's backoff).
@@ -167,6 +169,7 @@ class SubscriptionOperations(BaseSession):
             final=final,
             counts=counts,
             error=error,
+            since_ms=since_ms,
         )
 
     @operation(Action.CONSUME, _joined_group, m.Extend)
@@ -179,6 +182,7 @@ class SubscriptionOperations(BaseSession):
         extend_ms: int,
         *,
         started: bool = False,
+        since_ms: int = 0,
     ) -> None:
         """Extend the ack deadline of delivered events.
 
@@ -187,7 +191,7 @@ class SubscriptionOperations(BaseSession):
         """
         member = self._member(subscription)
         self._group(member, partition).extend(
-            member, decode_runs(runs), attempt, extend_ms, started=started
+            member, decode_runs(runs), attempt, extend_ms, started=started, since_ms=since_ms
         )
 
     @operation(Action.CONSUME, _joined_group, m.Release)
@@ -228,6 +232,22 @@ class SubscriptionOperations(BaseSession):
         """Take a subscription's answer to `Inquire`. Do nothing if it has ended."""
         if (member := self._subscriptions.get(subscription)) is not None:
             member.answer(serial, RunSet(decode_runs(runs)))
+
+    @operation(Action.CONSUME, on_session, m.HeldLeases)
+    def report_leases(
+        self,
+        subscription: int,
+        partition: int,
+        serial: int,
+        running: memoryview,
+        finished: memoryview,
+        *,
+        more: bool = False,
+    ) -> None:
+        """Take a subscription's answer to `AskLeases`. Do nothing if it has ended."""
+        report = LeaseReport(decode_running(running), decode_runs(finished), more)
+        if (member := self._subscriptions.get(subscription)) is not None:
+            member.report_leases(partition, serial, report)
 
     @operation(Action.CONSUME, on_session, m.Credit)
     def grant_credits(self, subscription: int, credits: int, nbytes: int = 0) -> None:  # noqa: A002

@@ -55,6 +55,10 @@ class TransactionOperations(BaseSession):
         runs = [(start, stop) for start, stop, _ in held]
         member = None if subscription is None else self._subscriptions.get(subscription)
         leader = await self._partition(topic, partition)
+        opened = leader.dispatcher.opened(group)
+        if opened and member and (member.topic, member.group) == (topic, group):
+            for start, stop, attempt in held:
+                opened.resume(member, [(start, stop)], attempt, since_ms)
 
         def are_leased() -> bool:
             own = leader.dispatcher.opened(group)

@@ -18,7 +18,7 @@ from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, ProtocolError
-from chronosdb.wire.limits import PROTOCOL_VERSION
+from chronosdb.wire.limits import MAX_REASON_CHARS, PROTOCOL_VERSION
 
 #: Leader changes are announced for at most this many topics per connection. For other topics the
 #: client learns of a change from `NotLeader`.
@@ -162,6 +162,8 @@ class Requests:
             case m.Buffered():
                 with suppress(InvalidArgument):  # The inquiry times out instead.
                     self.session.report_buffered(message.subscription, message.serial, message.runs)
+            case m.HeldLeases():
+                self._report_leases(message)
             case m.ReplayEnd():
                 await self.session.end_replay(message.stream)
             case m.Hello():
@@ -172,6 +174,13 @@ class Requests:
                     )
                 self._client_name = message.client
                 await self._authenticate(message.token)
+
+    def _report_leases(self, message: m.HeldLeases) -> None:
+        try:
+            self.session.report_leases(**asdict(message))
+        except ChronosError as error:
+            # There is no response, and the member would get no events. It subscribes again instead.
+            self._send(m.Closing(error.message[:MAX_REASON_CHARS]))
 
     async def _authenticate(self, token: str | None) -> None:
         credentials = Credentials(

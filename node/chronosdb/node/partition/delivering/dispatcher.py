@@ -16,7 +16,9 @@ import trio
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.gate import Gate
-from chronosdb.node.partition.delivering.group import Group, Host, ignore
+from chronosdb.node.partition.delivering.grace import Grace, GraceRules
+from chronosdb.node.partition.delivering.group import Group, ignore
+from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.sender import Sender
 from chronosdb.node.partition.reading.fetcher import Fetcher
@@ -30,6 +32,7 @@ from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
     FairQueue,
     GroupQueue,
@@ -39,7 +42,7 @@ from chronosdb.sched import (
     RunSet,
 )
 from chronosdb.wal import CorruptRecord
-from chronosdb.wire.errors import Overloaded
+from chronosdb.wire.errors import ChronosError, Overloaded
 
 #: How long a reader outside any group is expected back; at least its longest poll.
 _READER_S: Final = 60.0
@@ -127,10 +130,17 @@ class Dispatcher:
             self.wake,
             on_dead_letters,
             self.withdrawn,
+            agenda=agenda,
+            monotonic_ms=env.clock.monotonic_ms,
+            epoch=lambda: state.epoch,
         )
         self._groups: dict[str, Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
+        self._recovered_end = committer.end_position
+        self.grace_rules = GraceRules()
+        self._led_ms = 0
+        self._handovers = 0
         #: The groups that have members or leases. A turn visits no others.
         self._active: dict[str, Group] = {}
         self._seen_ms = 0  # the previous clock reading
@@ -139,11 +149,34 @@ class Dispatcher:
         #: receives no notification. Call `wake` when the result changes.
         self.may_send: Callable[[], bool] = lambda: True
 
+    def take_over(self, rules: GraceRules) -> None:
+        """Start the time in which members can resume the leases of the former leader."""
+        self.grace_rules = rules
+        self._led_ms = self._env.clock.monotonic_ms()
+
+    def hand_over(self) -> list[Future[ChronosError | None]]:
+        """Log each group's leases for the next leader. A later delivery makes that void."""
+        outcomes = []
+        for group in self._groups.values():
+            outcomes.append(written := Future[ChronosError | None]())
+            group.grace.hand_over(written.set)
+        return outcomes
+
+    async def hand_over_and_wait(self) -> None:
+        """Call `hand_over`, and deliver nothing until its records are committed."""
+        self._handovers += 1
+        try:
+            for written in self.hand_over():
+                await written.get()
+        finally:
+            self._handovers -= 1
+            self.wake()
+
     def stop(self) -> None:
-        """Stop delivering. Leases exist only in memory and are dropped."""
+        """Stop delivering. Members report their leases to the next leader."""
         self._stopping = True
         for group in self._groups.values():
-            group.close()
+            group.close(moves=True)
 
     def wake(self) -> None:
         """Make the dispatcher check for deliverable events."""
@@ -168,6 +201,9 @@ class Dispatcher:
             group = Group(self._host, name, saved, queue, self._reader(queue), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
+            group.grace = Grace(group, self.grace_rules, self._led_ms)
+            if group.is_recovered and saved.roster is not None:
+                group.grace.begin(saved.roster, self._recovered_end)
             self._groups[name] = group
             self._active.pop(name, None)
             # Each replica applies retention on its own, so the previous leader may have had these.
@@ -302,7 +338,7 @@ class Dispatcher:
     def release(self, name: str, member: Member, *, orderly: bool = True) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
         if (group := self._groups.get(name)) is not None:
-            group.release(member, orderly=orderly or self._stopping)
+            group.grace.leave(member, orderly=orderly or self._stopping)
 
     def group(self, name: str) -> Group:
         """Return an open group, for the operations on its leases.
@@ -373,7 +409,7 @@ class Dispatcher:
             self._prefetcher.close()
 
     def _turn(self) -> None:
-        if self._stopping or self._nursery is None or not self.may_send():
+        if self._stopping or self._handovers or self._nursery is None or not self.may_send():
             return
         now_ms = self._now_ms()
         try:

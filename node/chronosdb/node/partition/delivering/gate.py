@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from typing import Final
 
 import trio
 
@@ -11,6 +12,9 @@ from chronosdb.node.runtime.agenda import Agenda, Work
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.sched import Demand, GroupQueue, Limits, Share
 from chronosdb.sched.quota import UNLIMITED
+
+#: The time in which a partition's next leader begins to report its leases.
+_MOVE_S: Final = 1.5
 
 
 class Gate:
@@ -34,6 +38,9 @@ class Gate:
         #: The queues that may have leases, as an ordered set, and their number at the last review.
         self._holders: dict[GroupQueue, None] = {}
         self._reviewed = 0
+        #: The leases of partitions that have just moved, and until when they count here.
+        self._moved = 0
+        self._moved_until_s = -math.inf
         #: In order of arrival: how many events each queue could deliver, and its dispatcher's turn.
         self._waiting: dict[GroupQueue, tuple[int, Work]] = {}
         self._admitted: GroupQueue | None = None
@@ -61,8 +68,11 @@ class Gate:
         if self._leased() and not self.is_renewing:
             self._on_demand(self)
 
-    def detach(self, queue: GroupQueue) -> None:
-        """Forget a queue whose leases are void."""
+    def detach(self, queue: GroupQueue, *, moves: bool = False) -> None:
+        """Forget a queue. If it `moves` to another leader, its leases count a little longer."""
+        if moves and queue in self._holders:
+            self._moved += queue.leased + queue.withheld.count
+            self._moved_until_s = trio.current_time() + _MOVE_S
         self._holders.pop(queue, None)
         self._waiting.pop(queue, None)
         self.review()
@@ -118,9 +128,11 @@ class Gate:
     def _leased(self) -> int:
         if self.limits.concurrency is None:
             return 0
-        counts = [(queue, queue.leased) for queue in self._holders]
+        counts = [(queue, queue.leased + queue.withheld.count) for queue in self._holders]
         self._holders = {queue: None for queue, count in counts if count}
-        return sum(count for _, count in counts)
+        if self._moved and trio.current_time() >= self._moved_until_s:
+            self._moved = 0
+        return self._moved + sum(count for _, count in counts)
 
     def _admit_next(self) -> None:
         if self._waiting and self._room():

@@ -6,20 +6,21 @@ request with an outdated token has no effect.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import Final, NamedTuple
+from typing import Final
 
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
-from chronosdb.node.partition.delivering.failures import Cause, FailureWriter
+from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.gate import Gate
+from chronosdb.node.partition.delivering.grace import Grace
+from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Reclaimer
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
-from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
 from chronosdb.sched import (
     Failure,
@@ -38,25 +39,6 @@ _COMMIT_MS: Final = 5000
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
-
-
-class Host(NamedTuple):
-    """What the groups of a partition share."""
-
-    partition: int
-    committer: Committer
-    failures: FailureWriter
-    #: Reads the clock, and first adjusts leases and retries if it was set back, which may write.
-    now_ms: Callable[[], int]
-    #: Only reads it.
-    clock_ms: Callable[[], int]
-    #: Returns a random number in [0, 1), for jitter.
-    unit: Callable[[], float]
-    #: Gives the dispatcher a turn.
-    wake: Callable[[], None]
-    on_dead_letters: Callable[[Sequence[DeadLetter]], None]
-    #: Returns the parts of a range of positions that no group receives, durably or very soon.
-    withdrawn: Callable[[int, int], list[Run]]
 
 
 @dataclass(slots=True)
@@ -98,6 +80,7 @@ class Group:
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
     reclaimer: Reclaimer = field(default_factory=Reclaimer)
+    grace: Grace = field(init=False)
 
     @property
     def has_letter_backlog(self) -> bool:
@@ -108,11 +91,12 @@ class Group:
         """Set the topic's retry policy."""
         self.policy, self.queue.policy = policy, policy.overridden(self.settings)
 
-    def close(self) -> None:
-        """Free what the group holds outside itself, because its leases are void."""
+    def close(self, *, moves: bool = False) -> None:
+        """Free what the group holds outside itself. `moves`: another leader takes over."""
+        self.grace.close()
         self.reader.release()
         if self.gate is not None:
-            self.gate.detach(self.queue)
+            self.gate.detach(self.queue, moves=moves)
 
     def next_member(self) -> Member | None:
         """Pick the next member with free capacity, round robin. Idle members go first."""
@@ -120,13 +104,21 @@ class Group:
             if any(self.queue.in_flight(one.id) for one in self.former):
                 return None
             self.former.clear()
+        grace = self.grace
         if len(self.members) == 1:
-            return self.members[0] if self.members[0].capacity() > 0 else None
+            member = self.members[0]
+            if member.capacity() > 0 and (member.id in grace.admitted or grace.admit(member)):
+                return member
+            return None
         for only_idle in (True, False):
             for _ in range(len(self.members)):
                 self.turn = (self.turn + 1) % len(self.members)
                 member = self.members[self.turn]
-                if (member.idle or not only_idle) and member.capacity() > 0:
+                if (
+                    (member.idle or not only_idle)
+                    and member.capacity() > 0
+                    and (member.id in grace.admitted or grace.admit(member))
+                ):
                     return member
         return None
 
@@ -151,17 +143,32 @@ class Group:
 
     def set_members(self, members: Sequence[Member], *, joined: bool) -> None:
         """Set the consumers that receive this partition; see `Dispatcher.set_members`."""
+        present = {member.id for member in members}
         self.former = [
             one
-            for one in (*self.former, *self.members)
-            if one.cooperative and one not in members and self.queue.in_flight(one.id)
+            for one in ((*self.former, *self.members) if self.mode == "ordered" else ())
+            if one.cooperative and one.id not in present and self.queue.in_flight(one.id)
         ]
         for member in self.former:
             member.reclaim(self.host.partition)
         self.members, self.joined = list(members), joined
-        self.queue.present = {member.id for member in members}
+        self.queue.present = present
         if not members:
             self.reader.release()
+
+    def resume(self, member: Member, runs: Iterable[Run], attempt: int, since_ms: int) -> None:
+        """Let a request use a lease of a former leader or connection, before any report of it."""
+        if since_ms and self._is_current(since_ms):
+            self.grace.resume(member, runs, attempt)
+
+    def resumed(self, member: Member) -> None:
+        """Let a member's resumed leases count for the group's order and limits."""
+        member.begin_lease(self.queue.policy.ack_timeout_ms)
+        if self.mode == "ordered" and member not in (*self.members, *self.former):
+            self.former.append(member)
+        if self.gate is not None:
+            self.gate.attach(self.queue)
+        self.host.wake()
 
     def empty_buffers(self) -> None:
         """Ask the members to return the events that no handler has started."""
@@ -196,6 +203,8 @@ class Group:
         """Redeliver events that a member will not finish. Leases that it has lost are ignored."""
         if not self._is_current(since_ms):
             return
+        if cause != "unstarted":
+            self.resume(member, runs, attempt, since_ms)
         now_ms = self.host.now_ms()
         for run in runs:
             if cause == "crashed":
@@ -283,12 +292,16 @@ class Group:
         final: bool = False,
         counts: bool = True,
         error: ErrorTrace | None = None,
+        since_ms: int = 0,
     ) -> None:
         """Record a failed delivery, and schedule a retry or (always, if `final`) a dead letter.
 
         Raises:
             LeaseLost: the member no longer holds the lease.
         """
+        if not self._is_current(since_ms):
+            raise _lease_lost(position, attempt)
+        self.resume(member, [(position, position + 1)], attempt, since_ms)
         failures = self.queue.fail(
             position,
             position + 1,
@@ -316,6 +329,7 @@ class Group:
         extend_ms: int,
         *,
         started: bool = False,
+        since_ms: int = 0,
     ) -> None:
         """Give a consumer more time to ack the given events, by extending its leases on them.
 
@@ -323,6 +337,10 @@ class Group:
             LeaseLost: the member holds none of the leases, or the partition now belongs to another
                 member and no handler has `started` on the events.
         """
+        if not self._is_current(since_ms):
+            raise _lease_lost(runs[0][0] if runs else 0, attempt)
+        if started:
+            self.resume(member, runs, attempt, since_ms)
         deadline_ms = self.host.now_ms() + extend_ms
         if not started and member not in self.members:
             raise LeaseLost(
@@ -360,6 +378,8 @@ class Group:
     def _acked(self, runs: Iterable[Run], end: int, member: int | None = None) -> list[Run]:
         """Mark ranges of delivery positions as acked in memory; return the newly acked ranges."""
         fired = self.host.committer.end_position
+        if self.queue.withheld.count:
+            self.host.agenda.soon(self.grace.review)
         if self.queue.is_full or self.former or self.gate is not None:
             self.host.wake()  # The acks may unpause the group.
         acked: list[Run] = []

@@ -2,13 +2,25 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
+from chronosdb.node.partition.stored.records import Run
+from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.wire.messages import Deliver, WorkerInfo
 
 #: How long a member may keep events in its buffer while another member is idle.
 _RECLAIM_AFTER_MS: Final = 100
+
+
+class LeaseReport(NamedTuple):
+    """A decoded `HeldLeases` message."""
+
+    #: The start, stop, attempt and remaining milliseconds of each lease.
+    running: Sequence[tuple[int, int, int, int]]
+    finished: Sequence[Run]
+    more: bool
 
 
 class Member(Protocol):
@@ -22,6 +34,16 @@ class Member(Protocol):
     cooperative: bool = False
     #: Whether the client has reported a free handler since its last delivery.
     idle: bool = False
+    #: Stands for it on a group's roster, also after a reconnect and on other nodes.
+    entry: int = LEGACY
+    #: The monotonic time at which it joined, if it had no events then.
+    empty_at_ms: float = -math.inf
+
+    def ask_leases(
+        self, partition: int, epoch: int, since_ms: int, on_report: Callable[[LeaseReport], None]
+    ) -> None:
+        """Send `AskLeases`, and pass each part of the answer to `on_report`."""
+        ...
 
     def holder(self, partition: int, position: int) -> WorkerInfo | None:
         """Return the process that was given one of the member's events, if that is known."""

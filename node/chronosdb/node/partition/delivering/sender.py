@@ -134,6 +134,8 @@ class Sender:
     def _ready_end(self, group: Group) -> int:
         """Return the position at which a group's deliveries must stop for now."""
         is_shut = group.has_letter_backlog or group.name in self.held
+        if group.queue.withheld.count and group.mode == "ordered":
+            is_shut = True  # Later events must not overtake the withheld ones.
         end = 0 if is_shut else self._committer.end_position
         end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
         if (

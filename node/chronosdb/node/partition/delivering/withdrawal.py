@@ -6,8 +6,8 @@ queues give the events up at once, and a queue that opens before the commit does
 
 A withdrawal may also stop waiting retries. An erasure withdraws everywhere, whatever has started.
 
-Leases are not logged. A new leader, or a reset, therefore cannot tell which earlier events consumers
-still hold, and withdraws none of those for one ack timeout.
+After a reset, and on a new leader until all members have reported their leases, consumers may hold
+events that no queue knows of. None of those is withdrawn, for at most one ack timeout.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.grace import maybe_leased
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.partition.views.outcomes import Mark, by_group
@@ -78,17 +79,19 @@ class Withdrawals:
         self._turn = trio.Lock()
         #: The plan that is being written, and its result.
         self._writing: tuple[Plan, Future[ChronosError | None]] | None = None
-        #: For a group whose leases were lost: the end of the events that it may hold, and when.
-        self._lost: dict[str, tuple[int, int]] = {}
-        for name in state.groups:
-            self.lose_leases(name)
+        #: For a group whose leases were lost: the events that it may hold, and since when.
+        self._lost = {
+            name: (maybe_leased(saved.roster, committer.end_position), clock.monotonic_ms())
+            for name, saved in state.groups.items()
+        }
         dispatcher.on_open = self._skip_withdrawn
 
     def lose_leases(self, name: str) -> None:
         """Record that a group's members may hold deliveries which its queue does not know of."""
         if len(self._lost) > 2 * len(groups := self._state.groups):  # Forget deleted groups.
             self._lost = {one: lost for one, lost in self._lost.items() if one in groups}
-        self._lost[name] = self._committer.end_position, self._clock.monotonic_ms()
+        fired = maybe_leased(None, self._committer.end_position)
+        self._lost[name] = fired, self._clock.monotonic_ms()
 
     @asynccontextmanager
     async def turn(self) -> AsyncIterator[set[str]]:
@@ -195,9 +198,14 @@ class Withdrawals:
         self._dispatcher.wake()
 
     def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
-        end, since_ms = self._lost.get(name, (0, 0))
+        group = self._dispatcher.opened(name)
+        if name not in self._lost or (group is not None and group.grace.is_complete):
+            return
+        unknown, since_ms = self._lost[name]
         left_ms = since_ms + ack_timeout_ms - self._clock.monotonic_ms()
-        if left_ms > 0 and fresh.overlaps(0, end):
+        if left_ms <= 0 and group is not None and group.queue.withheld:
+            left_ms = 1  # The grace period is longer than the ack timeout.
+        if left_ms > 0 and _common(unknown, fresh):
             raise Overloaded(
                 f"a consumer of group {name!r} may have received the event before a restart,"
                 f" failover or reset; try again in {math.ceil(left_ms / 1000)} s"

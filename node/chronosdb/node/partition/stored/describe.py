@@ -20,6 +20,7 @@ def describe(record: Record) -> dict[str, Any]:
     kinds = (
         _describe_events,
         _describe_control,
+        _describe_roster,
         _describe_outcome,
         _describe_atomic,
         _describe_kafka,
@@ -76,6 +77,19 @@ def _describe_control(record: Record) -> dict[str, Any] | None:
         case Kind.EPOCH:
             return {"kind": "epoch", "node_id": records.read_epoch(record).node_id}
     return {"kind": "seal"} if record.kind == Kind.SEAL else None
+
+
+def _describe_roster(record: Record) -> dict[str, Any] | None:
+    if record.kind != Kind.ROSTER:
+        return None
+    change = records.read_roster(record)
+    return {
+        "kind": "roster",
+        "group": change.group,
+        "added": change.added.hex(" ", 8).split(),
+        "removed": change.removed.hex(" ", 8).split(),
+        "leased": change.handover and records.unpack_runs(change.handover.runs),
+    }
 
 
 def _describe_outcome(record: Record) -> dict[str, Any] | None:

@@ -27,6 +27,7 @@ KEEP     23   the positions that a compaction kept, see keep.py
 START    24   i64 position: the fired events before it are deleted
 PRODUCERS 25  the states of transactional Kafka producers, see producer_records.py
 HOLD     26   effects and offsets of an open Kafka transaction
+ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, token]
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
@@ -85,6 +86,7 @@ class Kind(IntEnum):
     START = 24
     PRODUCERS = 25
     HOLD = 26
+    ROSTER = 31
     SEAL = SEAL_KIND
 
 
@@ -179,6 +181,29 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     metadata: str = ""
 
 
+class Handover(msgspec.Struct, frozen=True, array_like=True):
+    """The leases that a group had when its leader stopped delivering."""
+
+    runs: bytes
+    #: When the last lease of a pulled event ends, or 0 if there is none.
+    pulled_until_ms: int
+
+
+class RosterChange(msgspec.Struct, frozen=True, array_like=True):
+    """The body of a ROSTER record: a change in the members that may hold a group's leases.
+
+    With a `handover`, the added members replace all others.
+    """
+
+    group: str
+    #: Digests of the members' names, as i64.
+    added: bytes = b""
+    removed: bytes = b""
+    handover: Handover | None = None
+    #: The token of the members' deliveries. A restore changes it, which makes their leases void.
+    token: int = 0
+
+
 class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     """The complete state of one consumer group, as stored in GROUPS records and checkpoints."""
 
@@ -189,6 +214,7 @@ class GroupSnapshot(msgspec.Struct, frozen=True, array_like=True):
     #: Log time of the group's creation or last reset.
     since_ms: int
     metadata: str = ""
+    roster: RosterChange | None = None
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True):
@@ -211,6 +237,7 @@ _decode_failure = msgspec.msgpack.Decoder(FailureNote).decode
 _decode_retries = msgspec.msgpack.Decoder(Retries).decode
 _decode_group = msgspec.msgpack.Decoder(Group).decode
 _decode_groups = msgspec.msgpack.Decoder(list[GroupSnapshot]).decode
+_decode_roster = msgspec.msgpack.Decoder(RosterChange).decode
 _decode_epoch = msgspec.msgpack.Decoder(Epoch).decode
 _decode_erasure = msgspec.msgpack.Decoder(Erasure).decode
 _decode_receipt = msgspec.msgpack.Decoder(Receipt).decode
@@ -276,6 +303,11 @@ def group(name: str, start: int, ts_ms: int, epoch: int, metadata: str = "") -> 
     deletes the group.
     """
     return _draft(Kind.GROUP, _stored_fields(Group(name, start, metadata)), ts_ms, epoch)
+
+
+def roster(change: RosterChange, ts_ms: int, epoch: int) -> Draft:
+    """Build a ROSTER record."""
+    return _draft(Kind.ROSTER, change, ts_ms, epoch)
 
 
 def epoch_start(node_id: str, ts_ms: int, epoch: int) -> Draft:
@@ -418,6 +450,11 @@ def read_groups(record: Record) -> list[GroupSnapshot]:
     return _decode_groups(record.body)
 
 
+def read_roster(record: Record) -> RosterChange:
+    """Decode a ROSTER record."""
+    return _decode_roster(record.body)
+
+
 def read_epoch(record: Record) -> Epoch:
     """Decode an EPOCH record."""
     return _decode_epoch(record.body)
@@ -443,9 +480,11 @@ def _pack_due(due: Due) -> tuple[bytes, bytes]:
 
 
 def _stored_fields(body: Group | GroupSnapshot) -> tuple[object, ...]:
-    """Return the fields to encode, omitting empty metadata."""
+    """Return the fields to encode, omitting the empty ones at the end."""
     fields = msgspec.structs.astuple(body)
-    return fields if body.metadata else fields[:-1]
+    while fields[-1] in ("", None):
+        fields = fields[:-1]
+    return fields
 
 
 def _draft(kind: Kind, body: msgspec.Struct | Sequence[object], ts_ms: int, epoch: int) -> Draft:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
@@ -11,6 +11,7 @@ import msgspec
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import GroupSnapshot
 from chronosdb.node.partition.stored.view import Changes, Cut, View
+from chronosdb.node.partition.views.roster import Roster
 from chronosdb.sched import Cursor, RetryRows, RetryTable
 from chronosdb.wal import KeyValue
 
@@ -32,6 +33,13 @@ class GroupState:
     since_ms: int = 0
     #: The text that a Kafka client committed with its offset.
     metadata: str = ""
+    #: None if members may hold leases without a record, as they do below feature level 4.
+    roster: Roster | None = None
+
+    def change_roster(self, change: records.RosterChange) -> None:
+        """Apply a ROSTER record."""
+        self.roster = self.roster or Roster()
+        self.roster.apply(change)
 
     def settle(self, start: int, stop: int) -> None:
         """Mark the events in [start, stop), in delivery order, as done, and drop their retries."""
@@ -45,15 +53,22 @@ class GroupState:
         self.retries.update(rows.compress(is_open))
 
     def copy(self) -> GroupState:
-        return GroupState(
-            self.cursor.copy(), RetryTable(self.retries), self.since_ms, self.metadata
+        return replace(
+            self,
+            cursor=self.cursor.copy(),
+            retries=RetryTable(self.retries),
+            roster=self.roster and self.roster.copy(),
         )
 
     def snapshot(self, name: str) -> GroupSnapshot:
         """Encode the group's state for a GROUPS record or a checkpoint."""
         rows = self.retries.rows()
         return GroupSnapshot(
-            records.retries(name, rows), self.cursor.to_bytes(), self.since_ms, self.metadata
+            records.retries(name, rows),
+            self.cursor.to_bytes(),
+            self.since_ms,
+            self.metadata,
+            roster=self.roster.snapshot(name) if self.roster else None,
         )
 
     @classmethod
@@ -61,7 +76,10 @@ class GroupState:
         """Restore a group from a snapshot. Raises CorruptStateError."""
         retries = RetryTable()
         retries.update(written.retries.packed)
-        return cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
+        state = cls(Cursor.from_bytes(written.cursor), retries, written.since_ms, written.metadata)
+        if written.roster is not None:
+            state.change_roster(written.roster)
+        return state
 
 
 class Groups(dict[str, GroupState], View):
@@ -93,6 +111,11 @@ class Groups(dict[str, GroupState], View):
             self[body.group] = GroupState(
                 Cursor(body.start), since_ms=ts_ms, metadata=body.metadata
             )
+
+    def change_roster(self, change: records.RosterChange) -> None:
+        """Apply a ROSTER record, unless its group is unknown."""
+        if (group := self.get(change.group)) is not None:
+            group.change_roster(change)
 
     def restore(self, written: Iterable[GroupSnapshot]) -> None:
         """Add the groups of a GROUPS record that are missing."""

@@ -52,7 +52,7 @@ _EXPIRED_KEY: Final = b"forgotten"
 _OUTBOX: Final = b"outbox"
 _RECEIPTS: Final = b"receipt:"
 _TIMERS: Final = b"timer:"
-_GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.GROUP, Kind.GROUPS})
+_GROUP_KINDS: Final = frozenset({Kind.SETTLE, Kind.RETRY, Kind.ROSTER, Kind.GROUP, Kind.GROUPS})
 #: Looking up an enum member is slow before Python 3.12.
 _CARRY: Final = Kind.CARRY
 _FIRE: Final = Kind.FIRE
@@ -225,6 +225,8 @@ class PartitionState:
                 retries = records.read_retries(record)
                 if (group := self.groups.get(retries.group)) is not None:
                     group.retry(retries.packed)
+            case Kind.ROSTER:
+                self.groups.change_roster(records.read_roster(record))
             case Kind.GROUP:
                 change = records.read_group(record)
                 self.outcomes.begin_group(change, record.lsn)

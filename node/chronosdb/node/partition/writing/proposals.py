@@ -1,4 +1,4 @@
-"""Proposals (proposals to the committer) for publishes, consumer groups and epochs."""
+"""Proposals to the committer for publishes, consumer groups and epochs."""
 
 from __future__ import annotations
 
@@ -262,6 +262,7 @@ class SettleProposal:
             outcome(None)
 
     def refused(self, error: ChronosError) -> None:
+        self._decided = True  # An ack that joined now would never get its outcome.
         for outcome in self._outcomes:
             outcome(error)
 
@@ -298,6 +299,21 @@ def retry(
         return records.retry(group, rows, staging.now_ms, staging.epoch)
 
     return WriteProposal(draft, outcome, _OVERHEAD + 20 * len(rows))
+
+
+def roster(
+    state: GroupState | None, change: records.RosterChange, outcome: Outcome
+) -> WriteProposal:
+    """Build a proposal that changes a group's roster. `state` is None for a group being created."""
+
+    def draft(staging: Staging) -> Draft | None:
+        if state is not None and not staging.is_current(change.group, state):
+            return None
+        return records.roster(change, staging.now_ms, staging.epoch)
+
+    leased = change.handover.runs if change.handover else b""
+    nbytes = len(change.group) + len(change.added) + len(change.removed) + len(leased)
+    return WriteProposal(draft, outcome, _OVERHEAD + nbytes)
 
 
 def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:

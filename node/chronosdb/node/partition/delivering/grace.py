@@ -1,0 +1,287 @@
+"""Keeps a group's leases through a change of leader or a lost connection (guarantee I27).
+
+Leases are not logged; the *roster* of the members that may hold some is. As in NFSv4 (RFC 7530,
+9.6.2), a new leader begins with a *grace period*. It withholds the events that may have been
+delivered, and asks the members on the roster for their leases. The period ends with the last answer,
+or at a deadline. After a planned change, a *handover* in the log names the events exactly.
+
+A member whose connection is lost gets a short grace period of its own, in which its leases stay.
+
+Of two members that report one event, the first keeps it, unless the second is still awaited and has
+a later attempt.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from functools import partial
+from typing import Final, NamedTuple, Protocol
+
+from chronosdb.node.partition.delivering.host import Host
+from chronosdb.node.partition.delivering.members import LeaseReport, Member
+from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
+from chronosdb.node.partition.stored.records import Handover, Run, pack_runs, unpack_runs
+from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.views.roster import LEGACY, PULLERS, Roster
+from chronosdb.node.partition.writing.proposals import Outcome
+from chronosdb.sched import GroupQueue, Lease, RunSet
+
+#: How long a member keeps its leases without a connection. A killed worker's events wait this long.
+RECONNECT_MS: Final = 500
+#: A retry that is due within this time may have been due already on the former leader's clock.
+_SKEW_MS: Final = 1000
+#: Members that were lost at about the same time share a check of their deadlines.
+_TICK_MS: Final = 50
+
+
+@dataclass(slots=True)
+class GraceRules:
+    """What all groups of a node share."""
+
+    grace_ms: int = 0
+    #: Tells whether every node can read ROSTER records.
+    is_enabled: Callable[[], bool] = lambda: False
+    #: When the node began to accept clients, on the monotonic clock.
+    serving_ms: int = 0
+
+
+class _Group(Protocol):
+    """What `Grace` uses of the `Group` that owns it."""
+
+    host: Host
+    name: str
+    saved: GroupState
+    queue: GroupQueue
+    token: int
+
+    def ack(self, runs: Iterable[Run], outcome: Outcome, *, member: int) -> None: ...
+    def release(self, member: Member, *, orderly: bool) -> None: ...
+    def resumed(self, member: Member) -> None: ...
+
+
+class _Absence(NamedTuple):
+    """A member's lost connections that still have leases, and the monotonic time when those end."""
+
+    connections: list[Member]
+    until_ms: int
+
+
+class Grace:
+    """Decides which members of a group may be sent events, and which may resume leases."""
+
+    def __init__(self, group: _Group, rules: GraceRules, led_ms: int) -> None:
+        #: When this node became the leader, on the monotonic clock.
+        self._led_ms = led_ms
+        self._group = group
+        self._host = host = group.host
+        self._queue = group.queue
+        self._rules = rules
+        self._roster = RosterWriter(
+            group.name,
+            group.saved,
+            token=group.token,
+            committer=host.committer,
+            agenda=host.agenda,
+            on_logged=host.wake,
+        )
+        #: The ids of the members that are on the roster and have reported their leases.
+        self.admitted: set[int] = set()
+        #: Whether every member that may have had leases of a former leader has reported them.
+        self.is_complete = False
+        #: The members that hold or may get leases, by id, and how many of them share each entry.
+        self._members: dict[int, Member] = {}
+        self._sharers = Counter[int]()
+        #: The ids of the members that were asked for their leases, and whether each has answered.
+        self._answered: dict[int, bool] = {}
+        #: The entries of the former leader's roster that have not reported, and their deadline.
+        self._awaited: set[int] = set()
+        self._until_ms = 0
+        self._had_legacy = False
+        self._is_withholding = False
+        self._absent: dict[int, _Absence] = {}
+
+    def begin(self, roster: Roster, end: int) -> None:
+        """Begin the grace period of a leader that took over `end` fired events."""
+        now_ms = self._host.clock_ms()
+        self._awaited = roster.entries - {LEGACY}
+        self._had_legacy = LEGACY in roster.entries
+        begun_ms = max(self._led_ms, self._rules.serving_ms)
+        self._until_ms = begun_ms + self._rules.grace_ms
+        if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
+            # A pulling client need not call before its lease ends.
+            ends_ms = self._host.monotonic_ms() + roster.handover.pulled_until_ms - now_ms
+            latest_ms = begun_ms + self._queue.policy.ack_timeout_ms
+            self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
+        if roster.token != self._group.token:
+            self._until_ms = self._led_ms  # No member can resume a lease of another history.
+        if self._awaited:
+            self._is_withholding = True
+            self._queue.withhold(maybe_leased(roster, end), now_ms + _SKEW_MS)
+            self._check_deadlines()
+
+    def close(self) -> None:
+        """Leave the roster as it is, for the next leader."""
+        self._roster.close()
+        self._answered.clear()
+        self._host.agenda.cancel(self._check_deadlines)
+
+    def admit(self, member: Member) -> bool:
+        """Tell whether a member may be sent events. If not, the dispatcher is woken once it may."""
+        self._track(member)
+        if not self._rules.is_enabled():
+            return True
+        if self._group.saved.roster is None and not self._roster.entries:
+            for entry in self._sharers:  # They may have leases from before the upgrade.
+                self._roster.add(entry)
+        self._roster.add(member.entry)
+        self._ask(member)
+        if member.entry in self._roster.logged and self._answered.get(member.id, True):
+            self.admitted.add(member.id)
+        return member.id in self.admitted
+
+    def greet(self, joined: Mapping[int, Member]) -> None:
+        """Ask the expected members for their leases. `joined` has this node's members by entry."""
+        for entry in sorted(joined.keys() & (self._awaited | self._absent.keys())):
+            member = joined[entry]
+            if (absence := self._absent.get(entry)) and member.id not in self._answered:
+                until_ms = self._host.monotonic_ms() + self._rules.grace_ms
+                self._absent[entry] = absence._replace(until_ms=until_ms)
+            self._track(member)
+            self._ask(member)
+
+    def resume(self, member: Member, runs: Iterable[Run], attempt: int, lease_ms: int = 0) -> None:
+        """Give a member the leases that it has from a former leader or connection, if it still may."""
+        is_awaited = member.entry in self._awaited
+        if not is_awaited and self._answered.get(member.id, True):
+            return
+        absence = self._absent.get(member.entry)
+        own = {one.id for one in absence.connections} if absence else set()
+
+        def replaces(held: Lease) -> bool:
+            if held.member in own:
+                return held.attempt == attempt
+            return is_awaited and held.attempt < attempt
+
+        deadline_ms = self._host.now_ms() + (lease_ms or self._queue.policy.ack_timeout_ms)
+        lease = Lease(member.id, attempt, deadline_ms)
+        fired = self._host.committer.end_position
+        for start, stop in runs:
+            if start < fired:
+                self._queue.resume(start, min(stop, fired), lease, replaces)
+        self._group.resumed(member)
+        self.review()
+
+    def review(self) -> None:
+        """Stop withholding once no member is awaited, or every event is accounted for."""
+        if self._is_withholding and not (self._awaited and self._queue.withheld):
+            self._is_withholding = False
+            self._queue.end_withholding()
+            self._host.wake()
+
+    def leave(self, member: Member, *, orderly: bool) -> None:
+        """End a departed member's leases, unless it may be about to reconnect."""
+        self.admitted.discard(member.id)
+        can_resume = self._answered.pop(member.id, None) is not None
+        absence = self._absent.get(member.entry)
+        has_leases = absence is not None or self._queue.in_flight(member.id)
+        if can_resume and has_leases and not orderly:
+            earlier = absence.connections if absence else []
+            until_ms = self._host.monotonic_ms() + min(RECONNECT_MS, self._rules.grace_ms)
+            self._absent[member.entry] = _Absence([*earlier, member], until_ms)
+            self._host.agenda.after(until_ms - self._host.monotonic_ms(), self._check_deadlines)
+        else:
+            self._release(member, orderly=orderly)
+
+    def hand_over(self, outcome: Outcome) -> None:
+        """Log exactly which events are leased, so that the next leader withholds no others."""
+        pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
+        runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
+        holders = self._awaited.copy() if self._queue.withheld else set()
+        pulled_until_ms = 0
+        if PULLERS in holders:
+            pulled_until_ms = self._host.clock_ms() + self._until_ms - self._host.monotonic_ms()
+        for _, _, lease in pieces:
+            if (member := self._members.get(lease.member)) is not None:
+                holders.add(member.entry)
+                if member.entry == PULLERS:
+                    pulled_until_ms = max(pulled_until_ms, lease.deadline_ms)
+        logged = self._group.saved.roster
+        is_needed = holders or self._roster.entries or (logged and logged.entries)
+        fits = max(len(pieces), len(runs), len(holders)) <= RECORD_ROWS
+        if is_needed and fits and self._rules.is_enabled():
+            self.admitted.clear()
+            self._roster.hand_over(holders, Handover(pack_runs(runs), pulled_until_ms), outcome)
+        else:
+            outcome(None)
+
+    def _track(self, member: Member) -> None:
+        if member.id not in self._members:
+            self._members[member.id] = member
+            self._sharers[member.entry] += 1
+
+    def _ask(self, member: Member) -> None:
+        if member.entry not in {LEGACY, PULLERS} and member.id not in self._answered:
+            is_expected = member.entry in self._awaited or member.entry in self._absent
+            # The answer is known if it came to this leader with nothing. It still needs the epoch.
+            self._answered[member.id] = not is_expected and member.empty_at_ms >= self._led_ms
+            on_report = partial(self._reported, member)
+            member.ask_leases(
+                self._host.partition, self._host.epoch(), self._group.token, on_report
+            )
+
+    def _reported(self, member: Member, report: LeaseReport) -> None:
+        if self._answered.get(member.id, True):
+            return
+        if report.finished:
+            self._group.ack(report.finished, lambda _error: None, member=member.id)
+        for start, stop, attempt, lease_ms in report.running:
+            self.resume(member, [(start, stop)], attempt, lease_ms)
+        if report.more:
+            return
+        self._answered[member.id] = True
+        if (absence := self._absent.pop(member.entry, None)) is not None:
+            for connection in absence.connections:
+                self._release(connection, orderly=True)
+        if member.entry in self._awaited:
+            self._awaited.remove(member.entry)
+            self.is_complete = not self._awaited and not self._had_legacy
+            self.review()
+        self._host.wake()
+
+    def _release(self, member: Member, *, orderly: bool) -> None:
+        self._group.release(member, orderly=orderly)
+        if self._members.pop(member.id, None) is not None:
+            self._sharers[member.entry] -= 1
+            self._remove_if_unused(member.entry)
+
+    def _remove_if_unused(self, entry: int) -> None:
+        if not self._sharers[entry]:
+            del self._sharers[entry]
+            if entry not in self._awaited:
+                self._roster.remove(entry)
+
+    def _check_deadlines(self) -> None:
+        now_ms = self._host.monotonic_ms()
+        for entry in [entry for entry, one in self._absent.items() if one.until_ms <= now_ms]:
+            for connection in self._absent.pop(entry).connections:
+                self._release(connection, orderly=False)
+        if self._until_ms <= now_ms:
+            while self._awaited:
+                self._remove_if_unused(self._awaited.pop())
+        self.review()
+        deadlines_ms = [absence.until_ms for absence in self._absent.values()]
+        if self._awaited:
+            deadlines_ms.append(self._until_ms)
+        if deadlines_ms:
+            self._host.agenda.after(min(deadlines_ms) - now_ms, self._check_deadlines, _TICK_MS)
+
+
+def maybe_leased(roster: Roster | None, end: int) -> RunSet:
+    """Return those of `end` fired events that a former leader may have leased, by its roster."""
+    if not end or (roster is not None and not roster.entries):
+        return RunSet()
+    if roster is None or roster.handover is None:
+        return RunSet([(0, end)])
+    return RunSet(unpack_runs(roster.handover.runs))

@@ -1,0 +1,35 @@
+"""The services that a dispatcher gives its groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.delivering.failures import FailureWriter
+from chronosdb.node.partition.stored.records import Run
+from chronosdb.node.partition.writing.committer import Committer
+from chronosdb.node.runtime.agenda import Agenda
+
+
+class Host(NamedTuple):
+    """What the groups of a partition share."""
+
+    partition: int
+    committer: Committer
+    failures: FailureWriter
+    #: Reads the clock, and first adjusts leases and retries if it was set back, which may write.
+    now_ms: Callable[[], int]
+    #: Reads the clock, without that adjustment.
+    clock_ms: Callable[[], int]
+    #: Returns a random number in [0, 1), for jitter.
+    unit: Callable[[], float]
+    #: Gives the dispatcher a turn.
+    wake: Callable[[], None]
+    on_dead_letters: Callable[[Sequence[DeadLetter]], None]
+    #: Returns the parts of a range of positions that no group receives, durably or very soon.
+    withdrawn: Callable[[int, int], list[Run]]
+    agenda: Agenda
+    monotonic_ms: Callable[[], int]
+    #: Returns this leader's epoch.
+    epoch: Callable[[], int]

@@ -1,0 +1,53 @@
+"""The members that may hold leases of one group in one partition, as the log records them."""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from hashlib import blake2b
+from typing import Final
+
+from chronosdb.node.partition.stored.records import Handover, RosterChange
+
+#: The entry of all members whose clients cannot resume leases. Nobody waits for them.
+LEGACY: Final = 0
+#: The entry of all pulling clients. They resume a lease by using its receipt, and cannot be asked.
+PULLERS: Final = 1
+
+
+@dataclass(slots=True)
+class Roster:
+    """Invariant: a member is sent events only while it has an entry, and there is no `handover`."""
+
+    entries: set[int] = field(default_factory=set)
+    handover: Handover | None = None
+    token: int = 0
+
+    def apply(self, change: RosterChange) -> None:
+        """Apply a ROSTER record."""
+        if change.handover is not None:
+            self.entries.clear()
+        if change.handover is not None or change.added:
+            self.handover = change.handover
+        self.token = change.token
+        self.entries.update(array("q", change.added))
+        self.entries.difference_update(array("q", change.removed))
+
+    def copy(self) -> Roster:
+        return Roster(self.entries.copy(), self.handover, self.token)
+
+    def snapshot(self, group: str) -> RosterChange:
+        """Return the change that turns an empty roster into this one."""
+        return RosterChange(group, pack_entries(self.entries), b"", self.handover, self.token)
+
+
+def entry_of(member: str) -> int:
+    """Return the entry of a member that can resume its leases."""
+    digest = blake2b(member.encode(), digest_size=8).digest()
+    return int.from_bytes(digest, "little", signed=True)
+
+
+def pack_entries(entries: Iterable[int]) -> bytes:
+    """Encode entries for a `RosterChange`."""
+    return array("q", sorted(entries)).tobytes()

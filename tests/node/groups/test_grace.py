@@ -1,0 +1,375 @@
+"""Running jobs keep their leases through a change of leader or a lost connection (I27)."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.client import LeaseLost, Overloaded, connect
+from chronosdb.node.partition.stored.records import Kind
+from tests.support.http_api import Api, ids
+from tests.support.in_cluster import cluster
+from tests.support.in_process import broker
+
+GRACE_S = 5
+MODES = ("shared", "keyed", "fair", "ordered")
+GROUP = "/topics/t/groups/g"
+
+
+class Line:
+    """A client's way to a standalone node, which can be reset and blocked like a proxy."""
+
+    def __init__(self, node):
+        self._node, self._streams, self._open = node, [], trio.Event()
+        self._open.set()
+
+    async def _dial(self, host, port):
+        await self._open.wait()
+        self._streams.append(await self._node.network.dial(host, port))
+        return self._streams[-1]
+
+    @asynccontextmanager
+    async def consume(self, mode="shared"):
+        async with (
+            connect("127.0.0.1:9000", stream_factory=self._dial) as db,
+            db.consume("t", group="g", mode=mode) as events,
+        ):
+            yield events
+
+    async def reset(self):
+        await self._streams.pop().aclose()
+
+    def block(self):
+        self._open = trio.Event()
+
+    def unblock(self):
+        self._open.set()
+
+
+@asynccontextmanager
+async def standalone(clock, *names, **settings):
+    """Yield a node and a client. Topic "t" has the named events, whose keys are their initials."""
+    async with broker(clock, **settings) as node, node.library() as db:
+        await db.create_topic("t")
+        await publish(db, *names)
+        yield node, db
+
+
+@asynccontextmanager
+async def changing_leader(clock, how):
+    """Yield a client, and a function that gives topic "t" a new leader."""
+    if how in {"restart", "crash"}:
+        async with standalone(clock) as (node, db):
+            yield db, node.restart if how == "restart" else lambda: crash(node)
+        return
+    async with cluster(clock) as nodes, nodes.library() as db:
+        [leader] = (await nodes.topic(partitions=1)).leaders
+        others = [name for name in nodes.nodes if name != leader]
+
+        async def silence():
+            nodes.hosts.isolate(leader, [*others, "library"])
+
+        async def transfer():
+            await db.cluster.transfer(others[0], topic="t")
+            with trio.fail_after(30):
+                while nodes[leader].view.topics["t"].leaders[0] == leader:
+                    await nodes[leader].mode.metadata.changed.wait()
+
+        changes = {
+            "transfer": transfer,
+            "stop": nodes[leader].stop,
+            "kill": nodes[leader].kill,
+            "silence": silence,
+        }
+        yield db, changes[how]
+        nodes.hosts.heal()
+
+
+async def crash(node):
+    await node.crash()
+    await node.start()
+
+
+async def publish(db, *names):
+    for name in names:
+        await db.publish("t", b"", message_id=name, key=name[0])
+
+
+async def start(events):
+    job = await events.receive(1)
+    job.keep_alive()
+    return job
+
+
+async def received(events, within_s):
+    names = []
+    with trio.move_on_after(within_s):
+        async for event in events:
+            names.append(event.message_id)
+            event.ack_nowait()
+    return names
+
+
+def join(db, mode="shared", **options):
+    return db.consume("t", group="g", mode=mode, **options)
+
+
+@pytest.mark.parametrize("how", ["restart", "crash", "transfer", "stop", "kill", "silence"])
+async def test_a_job_keeps_its_lease_and_its_key(clock, how):
+    async with changing_leader(clock, how) as (db, change), join(db, "keyed", credits=1) as busy:
+        await publish(db, "a1", "a2")
+        job = await start(busy)
+        async with join(db, "keyed") as idle:
+            await change()
+            assert await received(idle, GRACE_S + 3) == []
+            assert [one.state for one in (await db.story("t", "a1")).groups] == ["running"]
+            busy.close()
+            await job.ack()
+            assert await received(idle, 1) == ["a2"]
+
+
+@pytest.mark.parametrize("how", ["crash", "transfer", "kill"])
+async def test_requests_during_the_change_take_effect(clock, how):
+    async def commit(job):
+        async with job.transaction() as tx:
+            tx.publish("t", b"", message_id="effect")
+
+    async with changing_leader(clock, how) as (db, change), join(db) as busy:
+        await publish(db, *"abcde")
+        acked, finished, failed, extended, committed = [await start(busy) for _ in range(5)]
+        busy.close()
+        async with join(db) as idle:
+            finished.ack_nowait()
+            await change()
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(acked.ack)
+                nursery.start_soon(failed.nack, 3600)
+                nursery.start_soon(extended.extend, 3600)
+                nursery.start_soon(commit, committed)
+            assert await received(idle, GRACE_S + 1) == ["effect"]
+
+
+async def test_a_job_outlasts_an_outage_that_is_longer_than_its_lease(clock):
+    async with standalone(clock, "a", ack_timeout_ms=2000) as (node, db), join(db) as busy:
+        job = await start(busy)
+        await node.stop()
+        assert await received(busy, 10) == []
+        await node.start()
+        assert await received(busy, GRACE_S + 1) == []
+        await job.nack(3600)
+
+
+@pytest.mark.parametrize("mode", MODES)
+async def test_unstarted_events_follow_as_soon_as_every_member_has_reported(clock, mode):
+    async with standalone(clock, "a", "b", "c") as (node, db), join(db, mode) as events:
+        await start(events)
+        await crash(node)
+        await trio.sleep(0.1)
+        assert await received(events, 0.5) == ["b", "c"]
+
+
+@pytest.mark.parametrize(
+    ("mode", "meanwhile", "afterwards"),
+    [
+        ("shared", ["a2", "b1"], ["a1"]),
+        ("keyed", ["b1"], ["a1", "a2"]),
+        ("fair", ["b1"], ["a1", "a2"]),
+        ("ordered", [], ["a1", "a2", "b1"]),
+    ],
+)
+async def test_a_missing_member_delays_only_what_it_may_hold(clock, mode, meanwhile, afterwards):
+    async with standalone(clock, "a1") as (node, db), (line := Line(node)).consume(mode) as lost:
+        await start(lost)
+        line.block()
+        await crash(node)
+        await publish(db, "a2", "b1")
+        async with join(db, mode) as events:
+            assert await received(events, GRACE_S - 1) == meanwhile
+            assert await received(events, 2) == afterwards
+
+
+async def test_a_job_that_ended_in_an_outage_is_acked_first(clock):
+    async with standalone(clock, "a") as (node, db), join(db) as events:
+        job = await start(events)
+        await node.crash()
+        job.ack_nowait()
+        await node.start()
+        assert await received(events, GRACE_S + 1) == []
+        assert (await db.group("t", "g")).lag == 0
+
+
+async def test_a_running_retry_keeps_its_count_of_failures(clock):
+    async with standalone(clock, "a", max_attempts=2) as (node, db), join(db) as events:
+        await (await start(events)).nack(0)
+        job = await start(events)
+        await crash(node)
+        assert await received(events, GRACE_S + 1) == []
+        await job.nack(0)
+        assert await received(events, 1) == []
+        assert len([letter async for letter in db.dlq.list("t")]) == 1
+
+
+async def test_a_member_that_has_left_is_not_awaited(clock):
+    async with standalone(clock, "a") as (node, db):
+        async with join(db) as events:
+            await start(events)
+        await trio.sleep(0.1)
+        await crash(node)
+        async with join(db) as events:
+            assert await received(events, 0.5) == ["a"]
+
+
+async def test_the_roster_is_rebuilt_from_the_log(clock):
+    async with standalone(clock, "a") as (node, db), (line := Line(node)).consume() as lost:
+        await start(lost)
+        line.block()
+        await node.stop()
+        node.views.discard()
+        await node.start()
+        async with join(db) as events:
+            assert await received(events, GRACE_S - 1) == []
+
+
+async def test_deliveries_write_no_records(clock):
+    async with standalone(clock) as (node, db), join(db) as events:
+        for number in range(20):
+            await publish(db, f"a{number}")
+            assert await received(events, 2) == [f"a{number}"]
+        log = node.partitions()[0]._log
+        assert sum(one.kind == Kind.ROSTER for one in log.scan(log.start_lsn, log.end_lsn)) == 2
+
+
+@pytest.mark.parametrize("how", ["crash", "transfer"])
+async def test_a_resumed_job_counts_against_the_concurrency(clock, how):
+    async with changing_leader(clock, how) as (db, change), join(db) as events:
+        await db.update_group("t", "g", concurrency=1)
+        await publish(db, "a", "b")
+        job = await start(events)
+        await change()
+        await publish(db, "c")
+        assert await received(events, GRACE_S + 1) == []
+        await job.ack()
+        assert await received(events, 2) == ["b", "c"]
+
+
+@pytest.mark.parametrize("mode", MODES)
+async def test_a_reset_connection_keeps_the_job_and_blames_no_event(clock, mode):
+    async with (
+        standalone(clock, "a", "b") as (node, db),
+        (line := Line(node)).consume(mode) as busy,
+    ):
+        job = await start(busy)
+        await line.reset()
+        await trio.sleep(1)
+        following = await start(busy)
+        assert (following.message_id, following.attempt, job.attempt) == ("b", 1, 1)
+        await job.nack(3600)
+        assert [one.state for one in (await db.story("t", "a")).groups] == ["retrying"]
+
+
+async def test_the_events_of_a_killed_worker_move_within_a_second(clock):
+    async with standalone(clock, "a") as (node, db), (line := Line(node)).consume() as killed:
+        await start(killed)
+        async with join(db) as events:
+            line.block()
+            await line.reset()
+            assert await received(events, 0.8) == ["a"]
+
+
+async def test_a_worker_does_not_start_what_it_is_running(clock):
+    async with standalone(clock, *"abc") as (node, _), (line := Line(node)).consume() as events:
+        await events.receive(1)
+        job = await start(events)
+        line.block()
+        await line.reset()
+        await trio.sleep(2)
+        line.unblock()
+        assert await received(events, 40) == ["a", "c"]
+        await job.nack(3600)
+
+
+async def test_a_late_member_loses_to_the_one_that_has_the_event(clock):
+    async with standalone(clock, "a") as (node, db), (line := Line(node)).consume() as late:
+        first = await start(late)
+        line.block()
+        await crash(node)
+        async with join(db) as events:
+            second = await events.receive(GRACE_S + 1)
+            line.unblock()
+            with pytest.raises(LeaseLost):
+                await first.extend(60)
+            await second.extend(60)
+
+
+async def test_a_lease_from_before_a_reset_is_not_resumed(clock):
+    async with standalone(clock, "a") as (node, db), join(db) as events:
+        old = await start(events)
+        await trio.sleep(0.1)
+        await db.reset_group("t", "g", to="earliest", force=True)
+        await trio.sleep(0.1)
+        await crash(node)
+        with pytest.raises(LeaseLost):
+            await old.nack(3600)
+        assert await received(events, 1) == ["a"]
+
+
+async def test_a_reserved_event_does_not_start_after_a_transfer(clock):
+    async with changing_leader(clock, "transfer") as (db, change), join(db) as events:
+        await publish(db, "a")
+        await trio.sleep(0.1)
+        [reserved] = await events.poll(reserve=True)
+        await change()
+        await trio.sleep(1)
+        assert not await reserved.start()
+        assert await received(events, 1) == ["a"]
+
+
+async def test_a_withdrawal_waits_only_for_the_reports(clock):
+    async with standalone(clock, "a", "b") as (node, db), (line := Line(node)).consume() as events:
+        await start(events)
+        line.block()
+        await crash(node)
+        async with node.library(timeout_s=1) as hasty:
+            with pytest.raises(Overloaded):
+                await hasty.cancel("t", "b", queued=True)
+        line.unblock()
+        outcomes = [(await db.cancel("t", name, queued=True)).outcome for name in "ab"]
+        assert outcomes == ["already_fired", "cancelled"]
+
+
+async def pull(api, wait=0, **options):
+    return (await api.post(f"{GROUP}/pull", wait=wait, **options))["events"]
+
+
+async def test_a_receipt_resumes_its_lease_after_a_crash(clock):
+    async with standalone(clock, "a", "b") as (node, _):
+        kept, _ = await pull(api := Api(node), limit=2)
+        await crash(node)
+        assert await pull(api, 2) == []
+        await api.post(f"{GROUP}/extend", 204, receipts=[kept["receipt"]], lease=60)
+        assert ids(await pull(api, GRACE_S, limit=2)) == ["b"]
+        await api.post(f"{GROUP}/nack", 204, receipts=[kept["receipt"]])
+
+
+async def test_a_planned_restart_withholds_only_the_pulled_events_for_their_leases(clock):
+    async with standalone(clock, "a", "b") as (node, _):
+        await pull(api := Api(node))
+        await node.restart()
+        [other] = await pull(api, limit=2)
+        await api.post(f"{GROUP}/ack", 204, receipts=[other["receipt"]])
+        assert await pull(api, 25) == []
+        assert ids(await pull(api, 10)) == ["a"]
+
+
+@pytest.mark.parametrize("order", [(0, 1), (1, 0)])
+async def test_the_later_attempt_wins(clock, order):
+    async with standalone(clock, "a") as (node, _):
+        [first] = await pull(api := Api(node))
+        await api.post(f"{GROUP}/release", 204, receipts=[first["receipt"]], started=True)
+        receipts = [first["receipt"], (await pull(api))[0]["receipt"]]
+        await crash(node)
+        for index in order:
+            body = {"receipts": [receipts[index]], "lease": 60}
+            await api.send("POST", f"{GROUP}/extend", json=body)
+        await api.post(f"{GROUP}/nack", 409, receipts=receipts[:1])
+        await api.post(f"{GROUP}/nack", 204, receipts=receipts[1:])
