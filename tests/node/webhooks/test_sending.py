@@ -305,7 +305,7 @@ async def test_webhooks_share_the_calls_of_their_node(clock, monkeypatch, caplog
         assert "each is limited to 4" in caplog.text
 
 
-@pytest.mark.parametrize(("takes_s", "calls"), [(1, 1), (20, 2)])
+@pytest.mark.parametrize(("takes_s", "calls"), [(1, 1), (5.5, 1), (20, 2)])
 async def test_a_stopping_node_finishes_a_call_or_returns_its_event(clock, takes_s, calls):
     async with hooked(clock) as (node, db, net):
         net.receiver.respond = after(takes_s)

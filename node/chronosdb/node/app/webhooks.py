@@ -38,6 +38,8 @@ logger = logging.getLogger(__name__)
 
 _KEY_BYTES_MIN: Final = 32
 _LOGIN_BYTES_MAX: Final = 1024
+#: The rest of `shutdown_timeout` is for handing over partitions and closing logs.
+_CALLS_SHARE: Final = 0.75
 
 
 class WebhookSupport:
@@ -98,9 +100,9 @@ class WebhookSupport:
             nursery.start_soon(self._senders.run)
 
     async def stop(self) -> None:
-        """Start no more calls, and give those in progress a moment to finish."""
+        """Start no more calls, and give those in progress their part of the shutdown's time."""
         if self._senders is not None:
-            await self._senders.stop()
+            await self._senders.stop(self._config.shutdown_timeout_ms / 1000 * _CALLS_SHARE)
 
     def metrics(self) -> list[Metric]:
         """Return the senders' metrics; there are none if webhooks are off."""

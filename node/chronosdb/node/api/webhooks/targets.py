@@ -90,6 +90,11 @@ class Targets:
         info = self._metadata.view.topics.get(topic)
         return "" if info is None else next(filter(None, info.leaders), "")
 
+    def goes_on(self, key: Key) -> bool:
+        """Tell whether a webhook still exists, and is not blocked on this node."""
+        target = self.local().get(key)
+        return key in self._metadata.view.webhooks and not (target and target.obstacle)
+
     def local(self) -> dict[Key, Target]:
         """Return the webhooks assigned to this node. The object is replaced when they change."""
         view = self._metadata.view

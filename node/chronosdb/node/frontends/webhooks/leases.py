@@ -18,6 +18,8 @@ logger = logging.getLogger(__name__)
 
 #: Long enough for a failover. After it, the lease expires and the event is delivered again.
 _RETRY_S: Final = 10.0
+#: Well within the grace period of a new leader, which learns of a lease by its renewal.
+_RENEWAL_S_MAX: Final = 1.5
 
 
 class Settlement(NamedTuple):
@@ -64,7 +66,7 @@ class Leases:
         while True:
             if not self._held:
                 await self._holds_some.wait()
-            await trio.sleep(self._lease_ms / 3000)
+            await trio.sleep(min(self._lease_ms / 3000, _RENEWAL_S_MAX))
             extension = Settlement("extend", self._lease_ms)
             busy = {partition for partition, queued in self._queues if queued == extension}
             for partition, lease in sorted(self._held):

@@ -34,9 +34,8 @@ logger = logging.getLogger(__name__)
 _WAIT_MS: Final = 30_000
 #: No event is pulled while this many await an ack.
 _UNSETTLED_MAX: Final = 2 * MAX_PULL_EVENTS
-#: A stopping sender waits this long for a pull, for its calls, and for their acks.
+#: A stopping sender waits this long for a pull, and for the acks of its last calls.
 _PULL_GRACE_S: Final = 0.25
-_CALL_GRACE_S: Final = 2.0
 _ACK_GRACE_S: Final = 1.0
 #: The time after which a 410 is tried again if the group could not be paused.
 _GONE_RETRY_S: Final = 5.0
@@ -88,6 +87,7 @@ class Sender:
         #: Set when a call may have become possible.
         self._changed = Signal()
         self._pulling = trio.CancelScope()
+        self._calling = trio.CancelScope()
         self._stopping = self._is_pausing = False
         self._leases: Leases
 
@@ -100,9 +100,10 @@ class Sender:
         self._pace.set_limit(target.concurrency)
         self._changed.set()
 
-    def stop(self) -> None:
-        """Start no more calls. `run` returns once those in progress have ended or been returned."""
+    def stop(self, grace_s: float) -> None:
+        """Start no more calls. Those that are still in progress after `grace_s` are returned."""
         self._stopping = True
+        self._calling.deadline = min(self._calling.deadline, trio.current_time() + grace_s)
         self._pulling.deadline = min(self._pulling.deadline, trio.current_time() + _PULL_GRACE_S)
         self._changed.set()
 
@@ -130,10 +131,11 @@ class Sender:
         try:
             async with trio.open_nursery() as settling:
                 self._leases = Leases(self._session, topic, group, settling, self._changed)
-                async with trio.open_nursery() as calls:
-                    with self._pulling:
-                        await self._pull(Pull(topic, group, None, "earliest", 1, _WAIT_MS), calls)
-                    calls.cancel_scope.relative_deadline = _CALL_GRACE_S
+                request = Pull(topic, group, None, "earliest", 1, _WAIT_MS)
+                with self._calling:
+                    async with trio.open_nursery() as calls:
+                        with self._pulling:
+                            await self._pull(request, calls)
                 with trio.move_on_after(_ACK_GRACE_S):
                     while self._leases.unsettled:
                         await self._changed.wait()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import ssl
 from typing import Final
 
@@ -22,6 +23,8 @@ from chronosdb.wire import messages as m
 logger = logging.getLogger(__name__)
 
 _RESTART_S: Final = 1.0
+#: The time that the calls of a deleted or blocked webhook have to finish.
+_CALL_GRACE_S: Final = 2.0
 
 
 class Senders:
@@ -39,6 +42,8 @@ class Senders:
         self._concurrency_max = CALLS_MAX
         #: The senders that have not been told to stop.
         self._senders: dict[Key, Sender] = {}
+        #: All senders, with those that only finish their calls, as an ordered set.
+        self._running: dict[Sender, None] = {}
         self._following = trio.CancelScope()
         self._ended = trio.Event()
 
@@ -50,8 +55,11 @@ class Senders:
             self._apply({}, nursery)
         self._ended.set()
 
-    async def stop(self) -> None:
-        """Stop all senders, and wait until they have settled their calls."""
+    async def stop(self, grace_s: float) -> None:
+        """Stop all senders, and wait until they have settled their calls, which get `grace_s`."""
+        self._senders.clear()
+        for sender in self._running:
+            sender.stop(grace_s)
         self._following.cancel()
         await self._ended.wait()
 
@@ -72,7 +80,8 @@ class Senders:
 
     def _apply(self, targets: dict[Key, Target], nursery: trio.Nursery) -> None:
         for key in [key for key in self._senders if key not in targets]:
-            self._senders.pop(key).stop()
+            # Calls keep their leases while another node takes over, so none is made twice.
+            self._senders.pop(key).stop(math.inf if self._targets.goes_on(key) else _CALL_GRACE_S)
         self._memory.senders = len(targets)
         cap = concurrency_max([target.concurrency for target in targets.values()])
         if cap < self._concurrency_max:
@@ -92,6 +101,7 @@ class Senders:
     def _add(self, key: Key, target: Target) -> Sender:
         session = self._service.webhook_session()
         self._senders[key] = Sender(target, session, self._dialer, self._memory, self._env)
+        self._running[self._senders[key]] = None
         return self._senders[key]
 
     async def _run_sender(self, key: Key, sender: Sender) -> None:
@@ -104,6 +114,7 @@ class Senders:
                 # As in the other front ends, a bug that one event hits must not stop the node.
                 logger.exception("unexpected error in the sender of webhook %s/%s", *key)
                 await trio.sleep(_RESTART_S)
+            del self._running[sender]
             if self._senders.get(key) is not sender:
                 return
             sender = self._add(key, sender.target)
