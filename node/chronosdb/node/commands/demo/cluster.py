@@ -42,7 +42,9 @@ def play_cluster(app: App, directory: Path, act_s: float, *, stay: bool) -> None
     if not checked:
         raise click.Abort
     if not checked[0].kept:
-        raise Failure("a guarantee was violated: events were lost, stored twice or not consumed")
+        raise Failure(
+            "a guarantee was violated: events were lost, not consumed, or stored or started twice"
+        )
 
 
 async def _play(
@@ -72,6 +74,10 @@ def _report(app: App, findings: Findings) -> None:
             ("lost", findings.lost),
             ("stored twice", findings.repeated),
             ("consumed", f"{findings.consumed:,} of {findings.published:,}"),
+            (
+                "long jobs",
+                f"{findings.jobs} ran through the kill, with {findings.job_starts} starts",
+            ),
             ("longest publish", f"{findings.longest_ms} ms, including the failover"),
             ("in sync again", f"{findings.healed_ms} ms after the node restarted"),
         ]

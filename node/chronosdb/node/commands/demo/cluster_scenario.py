@@ -6,22 +6,25 @@ The nodes are subprocesses configured as by `chronos cluster init`. Only the pub
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from typing import Final
 
 import trio
 
-from chronosdb.client import Client, Event, connect
+from chronosdb.client import Client, Event, Subscription, connect
 from chronosdb.client.cli.cluster_files import Plan, PlannedNode, parse_nodes, write_files
 from chronosdb.node.commands.demo.node_process import NodeProcess, free_address
+from chronosdb.wire import partition_for
 from chronosdb.wire.messages import ClusterState
 
 TOPIC: Final = "orders"
 GROUP: Final = "watchers"
 PARTITIONS: Final = 6
 _REPLICAS: Final = 3
+_JOBS_TOPIC: Final = "reports"
 
 _PEERS: Final = "n1=127.0.0.1:9001,n2=127.0.0.1:9011,n3=127.0.0.1:9021"
 _BATCH: Final = 20
@@ -50,11 +53,15 @@ class Findings:
     longest_ms: int = 0
     #: Time from the node's restart until all replicas were in sync.
     healed_ms: int = 0
+    #: The jobs that ran from before the kill until after the restart, and how often they started.
+    jobs: int = 0
+    job_starts: int = 0
 
     @property
     def kept(self) -> bool:
         """Whether every guarantee held."""
-        return not self.lost and not self.repeated and self.consumed >= self.published
+        is_stored = not self.lost and not self.repeated
+        return is_stored and self.consumed >= self.published and self.job_starts == self.jobs
 
 
 @dataclass(slots=True)
@@ -96,7 +103,8 @@ class ClusterScenario:
                 # The last publish must end first, or its events would count as not consumed.
                 async with trio.open_nursery() as publishing:
                     await publishing.start(self._publish, db)
-                    await self._kill_and_restart(db, nodes)
+                    async with self._long_jobs(db):
+                        await self._kill_and_restart(db, nodes)
                     self._stopping = True
                 await self._settled()
                 nursery.cancel_scope.cancel()
@@ -157,6 +165,31 @@ class ClusterScenario:
             async for batch in events.batches():
                 await batch.ack()
                 self._consumed.update(event.message_id for event in batch)
+
+    @asynccontextmanager
+    async def _long_jobs(self, db: Client) -> AsyncIterator[None]:
+        """Run a job from each node during the block, beside an idle worker that would repeat it."""
+        await db.create_topic(_JOBS_TOPIC, partitions=_REPLICAS, replication=_REPLICAS)
+        names = (f"report-{n}" for n in range(100))
+        by_partition = {partition_for(None, name.encode(), _REPLICAS): name for name in names}
+        for name in by_partition.values():
+            await db.publish(_JOBS_TOPIC, b"", message_id=name)
+        join = partial(db.consume, _JOBS_TOPIC, group="renderers", mode="shared", max_runtime="1d")
+        async with join() as busy, AsyncExitStack() as running:
+            for _ in by_partition:
+                await running.enter_async_context(await anext(busy))
+            self.findings.jobs = self.findings.job_starts = len(by_partition)
+            self.say(f"a worker starts {len(by_partition)} long jobs; a second worker is idle")
+            async with join() as idle, trio.open_nursery() as nursery:
+                nursery.start_soon(self._count_starts, idle)
+                nursery.start_soon(self._count_starts, busy)
+                yield
+                nursery.cancel_scope.cancel()
+        self.say(f"the long jobs have ended, after {self.findings.job_starts} starts in all")
+
+    async def _count_starts(self, jobs: Subscription) -> None:
+        async for _ in jobs:
+            self.findings.job_starts += 1
 
     async def _kill_and_restart(self, db: Client, nodes: dict[str, NodeProcess]) -> None:
         """Kill the node that leads the most partitions, wait, and restart it."""
