@@ -199,7 +199,7 @@ class Recorded:
         joined = False
         try:
             async with self.client.consume(
-                topic, group=group, credits=credits, mode=mode, start=start
+                topic, group=group, credits=credits, mode=mode, start=start, max_runtime="1h"
             ) as inner:
                 self.recorder.returned(joining, "ok")
                 joined = True

@@ -61,9 +61,21 @@ class RecordedSubscription:
         """Perform and record an ack, nack or extend."""
         deliveries = [inner] if isinstance(inner, Delivery) else list(inner)
         args = {**self._place, **_leases(deliveries), **more}
-        await self._db.ask(
-            f, args, _work(f, inner, more), lambda _: {}, proc=self._member, events=len(deliveries)
-        )
+        if f == "nack":
+            self.note("gave up", deliveries)
+        work = _work(f, inner, more)
+        try:
+            await self._db.ask(
+                f, args, work, lambda _: {}, proc=self._member, events=len(deliveries)
+            )
+        except BaseException:
+            if f == "ack":  # The client has stopped trying, and has told its caller so.
+                self.note("gave up", deliveries)
+            raise
+
+    def note(self, what: str, deliveries: Sequence[Delivery]) -> None:
+        """Record what the member does with some deliveries."""
+        self._db.recorder.saw(what, {**self._place, **_leases(deliveries)}, self._member)
 
     def saw(self, deliveries: Sequence[Delivery]) -> None:
         """Record received deliveries."""
@@ -129,6 +141,12 @@ class RecordedBatch(Sequence[RecordedDelivery]):
 
     async def nack(self, delay: float | None = None, reason: str = "") -> None:
         await self._subscription.settle("nack", self._inner, delay=delay, reason=reason)
+
+    def begin_job(self) -> None:
+        """Have the leases renewed until the events are settled, as a worker does."""
+        for event in self._events:
+            event.keep_alive()
+        self._subscription.note("job", self._events)
 
     def __len__(self) -> int:
         return len(self._events)

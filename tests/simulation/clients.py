@@ -174,6 +174,7 @@ class Member(Actor):
         self._poisoned = world.rng(f"poison of {group}").choice((0.0, 0.0, 0.02))
         #: Deliveries of this subscription that were neither acked nor nacked.
         self._left_alone = 0
+        self._jobs = world.rng(f"jobs of {name}")
 
     async def work(self) -> None:
         while True:
@@ -196,7 +197,10 @@ class Member(Actor):
                 await self._die_of_poison(batch)
                 if self.world.swarm.controls and await self.pause(0.1):
                     await self._prove_leases(batch)
-                await self._handle(batch)
+                if self._jobs.random() < self.world.swarm.long_jobs:
+                    await self._run_job(batch)
+                else:
+                    await self._handle(batch)
                 if self.world.swarm.withdrawals:
                     await self.pause(0.3)
                 bored = trio.current_time() > until_s and not self.world.calm.is_set()
@@ -215,6 +219,14 @@ class Member(Actor):
                 )
                 self.vanish(0.05)
                 await trio.sleep_forever()
+
+    async def _run_job(self, batch: RecordedBatch) -> None:
+        """Work on a batch for long enough to meet a failover, and then settle it."""
+        batch.begin_job()
+        await self.pause(3)
+        with suppress(ChronosError):
+            fails = self._jobs.random() < self.world.swarm.nacked and not self.world.calm.is_set()
+            await (batch.nack() if fails else batch.ack())
 
     async def _prove_leases(self, batch: RecordedBatch) -> None:
         """Record the events that this member still holds, which an extension proves."""

@@ -39,6 +39,7 @@ class Nemesis:
         self._actors = actors
         self._trace = world.trace
         self._rng = world.rng("nemesis")
+        world.network.on_broken = lambda: world.recorder.saw("broken")
         #: The nursery of the node supervisors.
         self._watch: trio.Nursery | None = None
 
@@ -207,6 +208,7 @@ class Nemesis:
             return
         connection = self._rng.choice(connections)
         if self._rng.random() < 0.3:
+            self._world.network.on_broken()
             connection.sever(self._rng)
         else:
             wire = self._rng.choice(connection.wires)

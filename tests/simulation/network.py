@@ -240,6 +240,8 @@ class Network:
         self.numbers: Iterator[int] = iter(range(1_000_000))
         self._links: dict[tuple[str, str], Link] = {}
         self._connections: list[Connection] = []
+        #: Called when a fault breaks a connection.
+        self.on_broken = lambda: None
         self._listeners: dict[tuple[str, int], MemoryListener] = {}
         #: Machines without power.
         self._powered_off: set[str] = set()
@@ -288,6 +290,7 @@ class Network:
 
     def broke(self, wire: Wire, last: bytes) -> None:
         """Break the connection of `wire` after delivering `last`."""
+        self.on_broken()
         wire.put_last(last)
         for connection in self._connections:
             if wire in connection.wires:

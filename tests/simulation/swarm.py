@@ -115,6 +115,8 @@ class Swarm:
     controls: bool = False
     #: Whether keys are erased, a topic is compacted and a webhook is called, beside the rest.
     keys: bool = False
+    #: The fraction of batches on which consumers work for seconds, while their leases are renewed.
+    long_jobs: float = 0.0
 
 
 def swarm(seed: int, nodes: int, trouble_s: float) -> Swarm:
@@ -229,6 +231,7 @@ def _long(seed: int, nodes: int) -> Swarm:
         thorough=True,
         transactions=seed % 4 == 3,
         withdrawals=seed % 7 == 4,
+        long_jobs=Random(f"{seed} jobs").choice((0, 0.1, 0.7)),
     )
 
 
@@ -250,6 +253,7 @@ def _settings(r: Random) -> dict[str, Any]:
         "shutdown_timeout_ms": r.choice((500, 8_000)),
         "scrub_rate_bytes": 4 * 1024 * 1024,
         "scrub_interval_ms": 3_000,
+        "lease_grace_ms": 5_000,
     }
 
 

@@ -22,6 +22,8 @@ from tests.proof.recorded_subscription import (
 
 #: Longer than the node's ack timeout.
 SLOW_S: Final = 2.5
+#: Longer than a failover.
+_JOB_S: Final = 4.0
 _PAUSE_S: Final = 0.2
 #: The number of events per batch to settle individually. More would make a member fall behind.
 _SINGLES: Final = 50
@@ -127,7 +129,11 @@ async def _handle_shared(world: World, rng: Random, batch: RecordedBatch) -> Non
             await batch[0].extend(SLOW_S + 1)
         await trio.sleep(SLOW_S)
         await _settled(world, batch)
-    elif kind < 0.05:
+    elif kind < 0.03:
+        batch.begin_job()
+        await trio.sleep(_JOB_S)
+        await _settled(world, batch)
+    elif kind < 0.06:
         await _one_by_one(world, rng, batch)
     else:
         await _settled(world, batch)

@@ -9,7 +9,12 @@ from typing import Final
 #: A publish must succeed within this time after a fault ends (I16).
 HEALED_MS: Final = 10_000
 #: The node's settings that the checker needs.
-SETTINGS: Final = {"dedup_window_ms": 7 * 86_400_000, "max_attempts": 5}
+SETTINGS: Final = {
+    "dedup_window_ms": 7 * 86_400_000,
+    "max_attempts": 5,
+    "ack_timeout_ms": 2000,
+    "lease_grace_ms": 5000,
+}
 #: More in a standalone node indicates a leak, since its caches and buffers hold about 100 MiB.
 _MEMORY_MIB_MAX: Final = 400
 #: For each node: preallocated files, and an event's share of the log, index and views.

@@ -26,6 +26,7 @@ from tests.proof.checker.punctual import check_delivered, check_never_early
 from tests.proof.checker.recurring import check_recurring
 from tests.proof.checker.replays import check_replays
 from tests.proof.checker.replicas import check_replicas
+from tests.proof.checker.second_starts import check_second_starts
 from tests.proof.checker.tables import Tables
 from tests.proof.checker.timers import check_timers
 from tests.proof.checker.transactions import check_transactions
@@ -56,6 +57,7 @@ _CHECKS = (
     check_transactions,
     check_controls,
     check_keys,
+    check_second_starts,
 )
 
 

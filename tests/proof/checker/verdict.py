@@ -34,6 +34,7 @@ INVARIANTS: Final = {
     "I20": "a transaction takes effect completely and once, or not at all",
     "I24": "paused and limited groups keep their limits, and fair keys take turns",
     "I25": "an erased key is not read again, and leaves every disk",
+    "I27": "an event starts again only for a cause, and a new leader is none",
 }
 #: The number of violations per invariant that are kept in detail. All are counted.
 KEPT: Final = 20
