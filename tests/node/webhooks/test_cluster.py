@@ -97,11 +97,10 @@ async def test_an_isolated_node_stops_sending(clock):
 
 async def test_a_call_is_made_once_although_its_sender_moves(clock):
     async with hooked_cluster(clock) as (nodes, db, net):
-        await trio.sleep(15)  # A node that has just started is given no further partitions.
         net.receiver.respond = after(12)
         await db.webhooks.create("t", "g", URL, timeout=20)
         await publish(db, 6)
-        await net.receiver.until(1)
+        await trio.sleep(0.5)
         name = (await db.webhooks.get("t", "g")).status.node
         await db.cluster.transfer(next(one for one in nodes.nodes if one != name), topic="t")
         with trio.fail_after(90):
