@@ -10,16 +10,16 @@ from functools import lru_cache, partial
 from typing import Any
 
 
-def pydantic_adapter(kind: object, config: dict[str, Any] | None = None) -> Any:
+def pydantic_adapter(kind: object) -> Any:
     """Return a `TypeAdapter` for a type. The application must have imported pydantic 2."""
-    return sys.modules["pydantic"].TypeAdapter(kind, config=config)
+    return sys.modules["pydantic"].TypeAdapter(kind)
 
 
 cached_adapter: Any = lru_cache(maxsize=1024)(pydantic_adapter)
 
 
 def by_name(validate: Callable[..., Any]) -> Callable[[Any], Any]:
-    """Let a validator take a dataclass's fields by name, as `json=` writes them despite aliases."""
+    """Let a validator take a model's fields by name as well as by alias, from pydantic 2.11 on."""
     is_supported = "by_name" in inspect.signature(validate).parameters
     return partial(validate, by_name=True) if is_supported else validate
 

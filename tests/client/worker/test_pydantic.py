@@ -135,3 +135,36 @@ async def test_a_handler_receives_a_union_of_models(chronos_broker, kind):
         [letter] = [letter async for letter in db.dlq.list("t")]
     assert seen == sent
     assert "greater than 0" in letter.reason
+
+
+def test_hex_is_read_as_declared_and_base64_as_published():
+    @pydantic.dataclasses.dataclass(config={"val_json_bytes": "hex"})
+    class Upload:
+        checksum: bytes
+
+    with pytest.warns(UserWarning, match="mistaken for hex"):
+        decode = decoder(Upload, "x")
+    upload = Upload(b"\xde\xad\xbe\xef")
+    assert decode(b'{"checksum": "deadbeef"}') == upload
+    assert decode(payload_of(None, upload)) == upload
+
+
+def test_a_class_reads_its_bytes_as_text_only_inside_a_model():
+    @dataclasses.dataclass
+    class File:
+        content: bytes
+
+    class Folder(BaseModel):
+        file: File
+
+    value = File(b"abcd"), Folder(file=File(b"abcd")), 1
+    assert decoder(tuple[File, Folder, PositiveInt], "x")(payload_of(None, value)) == value
+
+
+def test_a_union_takes_the_first_of_text_and_bytes():
+    assert decoder(tuple[str | bytes, PositiveInt], "x")(b'["abcd", 1]') == ("abcd", 1)
+
+
+def test_aliases_inside_a_struct_are_a_warning():
+    with pytest.warns(UserWarning, match="not enforced: the aliases of Aliased"):
+        decoder(msgspec.defstruct("Outer", [("inner", Aliased)]), "x")

@@ -18,6 +18,15 @@ from annotated_types import MinLen
 
 from chronosdb.client.worker.decoding import decoder
 from chronosdb.wire.json_payload import payload_of
+from tests.support.soak import soak_after
+
+
+class Even:
+    """A constraint of the application's own."""
+
+    def __get_pydantic_core_schema__(self, source, handler):
+        return handler(source) | {"multiple_of": 2}
+
 
 #: Each type, a valid value, and one that breaks a constraint.
 LEAVES = [
@@ -31,11 +40,16 @@ LEAVES = [
     (pydantic.PositiveInt, 990, -1),
     (Annotated[str, pydantic.StringConstraints(max_length=3)], "abc", "abcd"),
     (Annotated[bytes, MinLen(5)], b"abcde", b"abcd"),
+    (Annotated[int, Even()], 2, 3),
+    (Annotated[list[int], MinLen(1)], [1], []),
+    (pydantic.HttpUrl, pydantic.TypeAdapter(pydantic.HttpUrl).validate_python("http://a.b"), None),
 ]
 #: These have no meaning inside a model: it stores bytes as text, and ignores msgspec.
 OUTSIDE_MODELS = [
     (bytes, b"\xff\xfe\x00", None),
     (pydantic.Base64Bytes, b"\xff\xfe\x00", None),
+    (pydantic.Base64Bytes, b"AB12CD34", None),
+    (pydantic.Base64UrlBytes, b"\xfb\xff\xfe", None),
     (Annotated[int, msgspec.Meta(lt=10)], 9, 10),
 ]
 
@@ -108,10 +122,11 @@ class Generator:
             vars(value).update(values)
             return value
 
-        return self.record(depth, True, define, unvalidated)
+        # Only its own fields can be any leaf: pydantic must know the classes inside it.
+        return self.record(depth, depth > 1, define, unvalidated)
 
 
-@pytest.mark.parametrize("first", range(0, 300, 100))
+@pytest.mark.parametrize("first", soak_after(3, range(0, 500, 100)))
 def test_a_handler_gets_what_was_published_unless_it_breaks_a_constraint(first):
     for seed in range(first, first + 100):
         kind, good, bad = Generator(seed).any(1 + seed % 3)

@@ -14,6 +14,7 @@ from typing import Annotated, Any, TypeAlias, TypeVar, get_args, get_origin, get
 import msgspec
 from typing_extensions import NotRequired, ReadOnly, Required, is_typeddict  # noqa: UP035
 
+from chronosdb.client.worker.core_schemas import adapted_validator
 from chronosdb.client.worker.type_parts import (
     aliased,
     has_fields,
@@ -24,7 +25,7 @@ from chronosdb.client.worker.type_parts import (
     needs_pydantic,
     parts_of,
 )
-from chronosdb.wire.pydantic_values import by_name, pydantic_adapter
+from chronosdb.wire.pydantic_values import pydantic_adapter
 
 #: Returns its argument, or what validators make of it. Raises ValueError.
 Check: TypeAlias = Callable[[Any], Any]
@@ -66,8 +67,9 @@ class Constraints:
         if not rules:
             return inner
         # pydantic would convert the members of any other type again.
-        is_scalar = isinstance(kind, type) and not has_fields(kind)
-        annotated: Any = Annotated[(kind if is_scalar else Any, *rules)]
+        outer = get_origin(kind) if get_origin(kind) in {list, dict, set, frozenset} else kind
+        is_plain = isinstance(outer, type) and not has_fields(outer)
+        annotated: Any = Annotated[(outer if is_plain else Any, *rules)]
         try:
             with warnings.catch_warnings():  # pydantic would warn of the alias too.
                 warnings.simplefilter("ignore")
@@ -105,8 +107,12 @@ class Constraints:
             self._fields[kind].update(self._field_checks(kind, is_validated=is_validated))
             if has_own_config(cls) and not is_validated:
                 self.unenforced.append(f"the pydantic config of {cls.__name__}")
+            if is_validated and _has_aliases(cls):
+                self.unenforced.append(f"the aliases of {cls.__name__}")
         fields = self._fields[kind]
-        validate = by_name(pydantic_adapter(kind).validate_python) if is_validated else None
+        validate = (
+            adapted_validator(kind, has_bytes=False).validate_python if is_validated else None
+        )
 
         def check(value: Any) -> Any:
             if isinstance(value, dict):
@@ -115,7 +121,7 @@ class Constraints:
                 }
             checked = {name: _at(name, one, getattr(value, name)) for name, one in fields.items()}
             if validate is not None:  # A field that the JSON lacks holds its `Field(...)`.
-                return validate({k: v for k, v in checked.items() if not is_constraint(v)})
+                return validate({k: v for k, v in checked.items() if not _is_field(v)})
             if isinstance(value, tuple):
                 return cls(**checked)
             assign = msgspec.structs.force_setattr if isinstance(value, msgspec.Struct) else None
@@ -137,7 +143,7 @@ class Constraints:
             hint = _substituted(hints.get(name, Any), arguments)
             if is_validated and not any(map(has_fields, parts_of(hint))):
                 checks[name] = _unchanged  # pydantic checks it with its class.
-            elif hasattr(default, "is_required") and not is_validated:
+            elif _is_field(default) and not is_validated:
                 checks[name] = _with_default(default, self._annotated(hint, (default,)))
             else:
                 checks[name] = self.check_of(hint)
@@ -146,6 +152,14 @@ class Constraints:
 
 def _unchanged(value: Any) -> Any:
     return value
+
+
+def _is_field(value: object) -> bool:
+    return isinstance(value, sys.modules["pydantic"].fields.FieldInfo)
+
+
+def _has_aliases(cls: Any) -> bool:
+    return any(field.validation_alias for field in cls.__pydantic_fields__.values())
 
 
 def _at(place: object, check: Check, value: Any) -> Any:

@@ -1,8 +1,7 @@
 """The decoding of a payload into the type of a handler's parameter: the inverse of `json=`.
 
-`json=` encodes as msgspec does, except inside pydantic's models. msgspec therefore decodes a type,
-unless pydantic has rules in it that msgspec would skip. pydantic then decodes it, if it can do so
-without loss. Otherwise msgspec does, and pydantic's rules are applied to the result.
+pydantic decodes a type that declares anything of pydantic's, and msgspec any other. If pydantic
+cannot, as with a Struct, msgspec does, and pydantic's rules are applied to the result.
 """
 
 from __future__ import annotations
@@ -10,12 +9,13 @@ from __future__ import annotations
 import sys
 import warnings
 from collections.abc import Callable
-from typing import Any, TypeAlias
+from typing import Any, Final, TypeAlias
 
 import msgspec
 
 from chronosdb.client.worker.constraints import Constraints
-from chronosdb.client.worker.type_parts import has_own_config, is_model, needs_pydantic, parts_of
+from chronosdb.client.worker.core_schemas import adapted_validator
+from chronosdb.client.worker.type_parts import is_model, needs_pydantic, other_encodings, parts_of
 from chronosdb.wire.pydantic_values import (
     by_name,
     cached_adapter,
@@ -24,6 +24,9 @@ from chronosdb.wire.pydantic_values import (
 )
 
 Decode: TypeAlias = Callable[[bytes], object]
+
+#: No installer enforces this, because the application brings its own pydantic.
+LOWEST_PYDANTIC: Final = (2, 8)
 
 
 def decoder(kind: Any, where: str) -> Decode:
@@ -48,24 +51,25 @@ def decoder(kind: Any, where: str) -> Decode:
 
 
 def _mixed_decoder(kind: Any, parts: list[Any], where: str) -> Decode:
-    has_bytes = any(part is bytes for part in parts)
-    is_msgspecs = any(isinstance(part, msgspec.Meta | type(msgspec.Struct)) for part in parts)
-    # A class with its own config, and `Base64Bytes`, ignore the setting that says how bytes are sent.
-    misreads_bytes = has_bytes and any(has_own_config(p) or hasattr(p, "encoder") for p in parts)
+    version = sys.modules["pydantic"].VERSION
+    if tuple(map(int, version.split(".")[:2])) < LOWEST_PYDANTIC:
+        _warn(where, "upgrade it from {} to {}.{} or later".format(version, *LOWEST_PYDANTIC))
+    if encodings := other_encodings(parts):
+        _warn(
+            where, f"what json= writes may be mistaken for {', '.join(encodings)}, or the reverse"
+        )
     refusal: Exception | None = None
-    if not (is_msgspecs or misreads_bytes):
+    if not any(isinstance(part, msgspec.Meta | type(msgspec.Struct)) for part in parts):
         try:
-            return _pydantic_decoder(kind, has_bytes=has_bytes)
+            return _pydantic_decoder(kind, parts)
         except TypeError as error:
             refusal = error
+    constraints = Constraints()
     try:
-        decode, constraints = _msgspec_decoder(kind), Constraints()
+        decode = _msgspec_decoder(kind)
         check = constraints.check_of(kind)
     except (TypeError, NameError) as error:
-        if refusal is not None or is_msgspecs:
-            raise refusal or error from None
-        _warn(where, f"its bytes may arrive as the base64 text that json= makes of them ({error})")
-        return _pydantic_decoder(kind, has_bytes=False)
+        raise refusal or error from None
     if constraints.unenforced:
         _warn(where, f"this is not enforced: {', '.join(dict.fromkeys(constraints.unenforced))}")
     return lambda payload: check(decode(payload))
@@ -76,16 +80,14 @@ def _warn(where: str, problem: str) -> None:
     warnings.warn(message, UserWarning, stacklevel=7)  # The handler's decorator.
 
 
-def _pydantic_decoder(kind: Any, *, has_bytes: bool) -> Decode:
-    # Only a type that is no class can be given a config. The classes in it inherit that.
-    wrapped: Any = tuple[kind] if has_bytes else kind
+def _pydantic_decoder(kind: Any, parts: list[Any]) -> Decode:
     try:
-        adapter = pydantic_adapter(wrapped, {"val_json_bytes": "base64"} if has_bytes else None)
-        _ = adapter.validator.title  # Raises for an undefined name, which would fail every event.
+        # Raises for an undefined name, which would fail every event.
+        _ = pydantic_adapter(kind).validator.title
     except sys.modules["pydantic"].PydanticUserError as error:
         raise TypeError(error.message) from None
-    validate = by_name(adapter.validate_json)
-    return (lambda payload: validate(b"[%b]" % payload)[0]) if has_bytes else validate
+    validator = adapted_validator(kind, has_bytes=any(part is bytes for part in parts))
+    return by_name(validator.validate_json)
 
 
 def _msgspec_decoder(kind: Any) -> Decode:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import sys
 from contextlib import suppress
 from types import UnionType
 from typing import Any, Literal, Union, get_args, get_origin, get_type_hints
@@ -65,8 +66,24 @@ def is_model(kind: object) -> bool:
 
 
 def is_constraint(part: object) -> bool:
-    """Tell whether `part` is an annotation or a field default that only pydantic understands."""
-    return type(part).__module__.partition(".")[0] in {"pydantic", "annotated_types"}
+    """Tell whether `part` is a class, annotation or field default that only pydantic understands."""
+    packages = {cls.__module__.partition(".")[0] for cls in type(part).__mro__}
+    return is_pydantic_type(part) or not packages.isdisjoint({"pydantic", "annotated_types"})
+
+
+def other_encodings(parts: list[Any]) -> list[str]:
+    """Name the encodings that a type declares, except the one that `json=` writes."""
+    pydantic = sys.modules["pydantic"]
+    has_bytes = any(part is bytes for part in parts)
+    found = set()
+    for part in parts:
+        if isinstance(part, pydantic.EncodedStr):
+            found.add(f"text in {part.encoder.__name__}")
+        elif isinstance(part, pydantic.EncodedBytes):
+            found.add(part.encoder.__name__)
+        elif has_bytes and has_own_config(part):
+            found.add(getattr(part, "__pydantic_config__", {}).get("val_json_bytes", "base64"))
+    return sorted(found - {"base64", "Base64Encoder", "Base64UrlEncoder"})
 
 
 def has_own_config(part: object) -> bool:
@@ -82,4 +99,4 @@ def needs_pydantic(part: Any) -> bool:
         return len(members) > 1 and any(map(is_model, members))
     if get_origin(part) is not None or is_model(part):
         return False
-    return is_constraint(part) or is_pydantic_type(part) or has_own_config(part)
+    return is_constraint(part) or has_own_config(part)

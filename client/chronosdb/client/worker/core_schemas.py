@@ -1,0 +1,123 @@
+"""Adapts pydantic's validation to what `json=` writes outside models: base64, and fields by name.
+
+No setting can do that: a class with a config of its own ignores its parent's, and `val_json_bytes`
+would decode a `Base64Bytes` twice. So the validator is built from a changed copy of the core schema.
+"""
+
+from __future__ import annotations
+
+import sys
+from base64 import b64decode
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any, Final, TypeAlias
+
+from chronosdb.wire.pydantic_values import is_pydantic_type, pydantic_adapter
+
+Schema: TypeAlias = dict[str, Any]
+#: Decodes the text of a bytes field, or raises ValueError.
+Reader: TypeAlias = Callable[[str], bytes]
+
+#: The keys that hold further schemas, besides those that end in "schema".
+_NESTED: Final = frozenset({"fields", "choices", "steps"})
+
+
+def adapted_validator(kind: Any, *, has_bytes: bool) -> Any:
+    """Return a `SchemaValidator` for a type. It leaves bytes alone that are decoded already."""
+    schema = pydantic_adapter(kind).core_schema
+    adapted = _adapt(schema, (_base64,) if has_bytes else ())
+    config = getattr(kind, "__pydantic_config__", {})
+    hiding = {"hide_input_in_errors": config.get("hide_input_in_errors", False)}
+    return sys.modules["pydantic_core"].SchemaValidator(adapted, hiding)
+
+
+def _adapt(node: Any, readers: Sequence[Reader]) -> Any:
+    """Adapt a schema, or a collection of them. Without `readers`, bytes stay as they are."""
+    if isinstance(node, list | tuple):
+        return type(node)(_adapt(one, readers) for one in node)
+    if not isinstance(node, dict):
+        return node
+    if not isinstance(node.get("type"), str):
+        return {name: _adapt(one, readers) for name, one in node.items()}
+    # A class can occur both inside a model and outside, so each definition exists in both forms.
+    references = {key: f"{node[key]}:adapted" for key in ("ref", "schema_ref") if key in node}
+    adapted = _adapt_schema(node, readers) | references
+    if node["type"] == "definitions":
+        adapted["definitions"] = [*node["definitions"], *_adapt(node["definitions"], readers)]
+    return adapted
+
+
+def _adapt_schema(schema: Schema, readers: Sequence[Reader]) -> Schema:
+    function = schema["function"]["function"] if schema["type"] == "function-after" else None
+    if schema["type"] == "model" or is_pydantic_type(function):  # Such as `SecretBytes`.
+        return schema
+    if schema["type"] == "bytes" and readers:
+        return _reading(schema, readers)
+    encoder = getattr(getattr(function, "__self__", None), "encoder", None)
+    if encoder is not None and schema["schema"]["type"] == "bytes":
+        return _reading(
+            schema["schema"], (lambda text: encoder.decode(text.encode()), _padded_base64)
+        )
+    if readers and "config" in schema:
+        readers = _READERS[schema["config"].get("val_json_bytes", "base64")]
+    adapted = {
+        key: _adapt(value, readers) if key in _NESTED or key.endswith("schema") else value
+        for key, value in schema.items()
+    }
+    if schema["type"] == "dataclass":
+        # Unless a class is generic, pydantic reuses its validator and ignores this schema.
+        adapted.setdefault("generic_origin", schema["cls"])
+    elif schema["type"] == "dataclass-field":
+        _accept_name(adapted, schema["name"])
+    elif schema["type"] == "typed-dict":
+        for name, field in adapted["fields"].items():
+            _accept_name(field, name)
+    return adapted
+
+
+def _accept_name(field: Schema, name: str) -> None:
+    """Add a field's name to its alias, which is a key, a path of keys, or a list of paths."""
+    if alias := field.get("validation_alias"):
+        path = [alias] if isinstance(alias, str) else alias
+        paths = path if isinstance(path[0], list) else [path]
+        field["validation_alias"] = [*paths, [name]]
+
+
+class _Decoded(bytes):
+    """Bytes that were text. A union would prefer exact `bytes` to an earlier `str`."""
+
+
+def _reading(schema: Schema, readers: Sequence[Reader]) -> Schema:
+    """Let a schema of bytes take text, which the first reader that accepts it decodes."""
+    core = sys.modules["pydantic_core"].core_schema
+    decoding = core.no_info_before_validator_function(partial(_read, readers), schema)
+    return dict(core.no_info_after_validator_function(bytes, decoding))
+
+
+def _read(readers: Sequence[Reader], value: object) -> object:
+    if not isinstance(value, str):
+        return value
+    for read in readers[:-1]:
+        with suppress(ValueError):
+            return _Decoded(read(value))
+    return _Decoded(readers[-1](value))
+
+
+def _base64(text: str) -> bytes:
+    """Decode either alphabet, with or without padding, as pydantic does."""
+    standard = text.replace("-", "+").replace("_", "/")
+    return b64decode(standard + "=" * (-len(text) % 4), validate=True)
+
+
+def _padded_base64(text: str) -> bytes:
+    """Decode only what `json=` can have written."""
+    return b64decode(text, validate=True)
+
+
+#: By a class's `val_json_bytes`. Any text is valid UTF-8, so that reading comes last.
+_READERS: Final[dict[str, Sequence[Reader]]] = {
+    "base64": (_base64,),
+    "hex": (bytes.fromhex, _padded_base64),
+    "utf8": (_padded_base64, str.encode),
+}
