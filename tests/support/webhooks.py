@@ -64,6 +64,9 @@ class Receiver:
     def __init__(self, now_ms=virtual_ms):
         self.respond = lambda _call: 204
         self.calls: list[Call] = []
+        #: The same for the requests without an event.
+        self.respond_to_check = lambda _call: 405
+        self.checks: list[Call] = []
         self.connections = 0
         self.streams = set()
         self._now_ms = now_ms
@@ -82,6 +85,10 @@ class Receiver:
                 await self._answered.park()
             await trio.sleep(0.05)  # For the ack.
 
+    def respond_to_all(self, respond):
+        """Treat calls and checks alike, as a server or gateway does."""
+        self.respond = self.respond_to_check = respond
+
     async def disconnect(self):
         for stream in list(self.streams):
             await trio.aclose_forcefully(stream)
@@ -99,12 +106,14 @@ class Receiver:
 
     async def _answer(self, head, body):
         headers = {name.decode(): value.decode() for name, value in head.headers}
-        assert (head.method, len(headers)) == (b"POST", len(head.headers))
+        is_check = "webhook-id" not in headers
+        assert head.method == (b"OPTIONS" if is_check else b"POST")
+        assert len(headers) == len(head.headers)
         self._concurrent += 1
         call = Call(head.target.decode(), headers, body, self._now_ms(), self._concurrent)
-        self.calls.append(call)
+        (self.checks if is_check else self.calls).append(call)
         try:
-            answer = self.respond(call)
+            answer = (self.respond_to_check if is_check else self.respond)(call)
             answer = await answer if inspect.isawaitable(answer) else answer
         finally:
             self._concurrent -= 1

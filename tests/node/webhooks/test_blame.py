@@ -1,10 +1,12 @@
 """Whose fault a failure is: the endpoint's, a key's or the event's."""
 
+from random import Random
+
 import pytest
 import trio
 
 from chronosdb.client import Event
-from tests.support.soak import soak
+from tests.support.soak import soak, soak_after
 from tests.support.webhooks import URL, after, hang, hooked, letters, problems, publish
 
 pytestmark = pytest.mark.usefixtures("steady")
@@ -131,3 +133,46 @@ async def test_a_webhook_whose_calls_all_fail_is_a_problem_until_one_succeeds(cl
         net.receiver.respond = lambda _: 200
         await net.receiver.until(1)
         assert await problems(db) == {}
+
+
+@pytest.mark.parametrize("seed", soak_after(12, range(300)))
+async def test_no_outage_behind_a_gateway_uses_an_attempt(clock, seed):
+    rng = Random(seed)
+    outage = rng.choice([hang, after(0, 504), after(3, 504), after(0, 502), after(1, 522)])
+    async with hooked(clock) as (_, db, net):
+        concurrency = rng.choice([1, 16])
+        await db.webhooks.create("t", "g", URL, timeout=5, max_attempts=1, concurrency=concurrency)
+        await publish(db, before := rng.randrange(2), "before")
+        await net.receiver.until(before)
+        net.receiver.respond_to_all(outage)
+        for n in range(count := rng.randint(1, 4)):
+            await publish(db, 1, f"e{n}-", key=rng.choice([None, "k"]), after=rng.randrange(8))
+        await trio.sleep(rng.uniform(1, 90))
+        net.receiver.respond_to_all(after(0))
+        await trio.sleep(120)
+        assert (await letters(db), len(net.receiver.accepted)) == ({}, before + count)
+
+
+async def test_a_retry_that_meets_the_start_of_an_outage_uses_no_attempt(clock):
+    async with hooked(clock) as (_, db, net):
+        statuses = iter([500, 503, 503, 204])
+        net.receiver.respond = lambda _: next(statuses)
+        await db.webhooks.create("t", "g", URL, max_attempts=2)
+        await publish(db, 1)
+        await net.receiver.until(1, within_s=60)
+
+
+@pytest.mark.parametrize(("status", "problem"), [(422, "webhook_failing"), (503, "webhook_down")])
+async def test_a_problem_ends_when_nothing_waits_and_returns_with_a_failure(clock, status, problem):
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = lambda _: status
+        await db.webhooks.create("t", "g", URL, backoff="1h")
+        await publish(db, 5)
+        await trio.sleep(60)
+        assert list(await problems(db)) == [problem]
+        await db.cancel_where("t", queued=True, retries=True)
+        await trio.sleep(11)
+        assert await problems(db) == {}
+        await publish(db, 1, "later")
+        await trio.sleep(30)
+        assert list(await problems(db)) == [problem]

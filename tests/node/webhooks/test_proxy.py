@@ -104,3 +104,16 @@ def test_a_proxy_is_a_plain_http_origin(text):
     with pytest.raises(ValueError, match="proxy") as refused:
         PROXY.read(text)
     assert "private" not in str(refused.value)
+
+
+@pytest.mark.parametrize(("check", "dead"), [(500, 0), (405, 4)], ids=["proxy", "endpoint"])
+async def test_a_500_uses_an_attempt_only_if_it_is_the_endpoints(clock, check, dead):
+    async with hooked(clock, **SETTINGS) as (_, db, net):
+        net.servers = {PROXY_ADDRESS: net.receiver.serve}
+        net.receiver.respond = lambda _: 500
+        net.receiver.respond_to_check = lambda _: check
+        await db.webhooks.create("t", "g", URL, max_attempts=1)
+        await publish(db, 4)
+        await trio.sleep(30)
+        assert len(await letters(db)) == dead
+        assert list(await problems(db)) == ([] if dead else ["webhook_down"])

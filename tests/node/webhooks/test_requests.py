@@ -296,15 +296,45 @@ async def test_an_endless_body_has_a_limit(clock, monkeypatch):
         assert status.last_error == UNFINISHED % "over 100000 bytes"
 
 
-async def test_the_largest_event_headers_are_left_out_of_a_request_that_would_be_too_long(clock):
+def limited(refusal):
+    """Return the `respond` of a server that takes 8 KiB of headers. With None, it hangs up."""
+
+    def respond(call):
+        if sum(map(len, call.headers.values())) < 8192:
+            return 204
+        if refusal is None:
+            raise trio.BrokenResourceError
+        return refusal
+
+    return respond
+
+
+@pytest.mark.parametrize("first", [204, 400, 500, 503])
+async def test_an_endpoint_that_takes_large_headers_always_gets_them_all(clock, first):
+    meta, statuses = {"to": "x" * 9000}, iter([first, 204])
+    async with hooked(clock) as (_, db, net):
+        net.receiver.respond = lambda _: next(statuses)
+        await db.webhooks.create("t", "g", URL)
+        await db.publish("t", b"", meta=meta)
+        await net.receiver.until(1)
+        assert all(json.loads(one.headers["chronos-meta"]) == meta for one in net.receiver.calls)
+
+
+@pytest.mark.parametrize("refusal", [431, 400, 502, None])
+async def test_the_largest_headers_are_left_out_once_their_size_is_refused(clock, caplog, refusal):
     small = {"order": 7, "tracestate": "a=" + "b" * 600, "medium": "m" * 2000}
     async with hooked(clock) as (_, db, net):
         await db.webhooks.create("t", "g", URL)
+        net.receiver.respond_to_all(limited(refusal))
         await db.publish(
             "t", b"", key=b"\xff" * 1024, meta=small | {"a": "é" * 2000, "b": "x" * 9000}
         )
         await net.receiver.until(1)
-        headers = net.receiver.calls[0].headers
+        headers = net.receiver.calls[-1].headers
+        status = (await db.webhooks.get("t", "g")).status
+        assert (headers["chronos-attempt"], status.failed) == ("1", 0)
+        assert "without its largest headers" in status.last_error
+        assert status.last_error in caplog.text
         assert (json.loads(headers["chronos-meta"]), headers["chronos-meta-omitted"]) == (
             small,
             "2",

@@ -48,7 +48,7 @@ async def test_no_event_is_acked_without_a_2xx_to_its_own_request(clock, seed):
             with suppress(trio.BrokenResourceError, trio.ClosedResourceError):
                 while (request := await read_request(stream)) is not None:
                     accepts, writes = rng.choice(ways)
-                    if accepts:
+                    if accepts and request[0].method == b"POST":
                         accepted.add(dict(request[0].headers)[b"chronos-message-id"].decode())
                     for data in writes:
                         if data is None:

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Final, NamedTuple
 
 UNAVAILABLE: Final = frozenset({408, 429, 502, 503, 504})
+_UNANSWERED: Final = frozenset({None, 504})
 
 #: The endpoint is down once this many sources have failed in a row, or connections to it.
 _DOWN_AFTER: Final = 3
@@ -37,6 +38,8 @@ class Failure(NamedTuple):
     asks_for_pause: bool
     #: Whether the endpoint was answering when the call began.
     was_up: bool
+    #: Whether it answered a request without an event just before the call.
+    was_checked: bool
     started_s: float
 
 
@@ -63,6 +66,8 @@ class _Record:
     last_s: float = 0.0
     #: Whether other sources were answered during these failures.
     is_suspect: bool = False
+    #: Whether the last failure was a request that was left unanswered.
+    is_unanswered: bool = False
 
 
 class Blame:
@@ -112,6 +117,15 @@ class Blame:
             return 0.0
         return min(max((now_s - record.since_s) / 2, 2 * _KEY_PAUSE_S), _WAIT_MAX_S)
 
+    def needs_check(self, source: Hashable) -> bool:
+        """Tell whether only a request without an event can show that the next failure is no outage."""
+        return self.awaits_answer(source) and self._is_alone(self._records[source])
+
+    def awaits_answer(self, source: Hashable) -> bool:
+        """Tell whether a source has failed, and the endpoint has answered nothing since."""
+        record = self._records.get(source)
+        return record is not None and record.answers == self._answers
+
     def begin(self, source: Hashable) -> None:
         """Count a call that starts."""
         self._in_flight[source] += 1
@@ -142,6 +156,8 @@ class Blame:
         """Record an unavailable result, and judge it."""
         self._begin_failing(now_s)
         record = self._record(failure.source)
+        # A first failure may be the start of an outage. Once records are evicted, none is surely first.
+        is_repeat = record.answers >= 0 or len(self._records) >= _SOURCES_MAX
         # Other calls got through since the source last failed.
         is_contradicted = self._answers > max(record.answers, 0)
         record.is_suspect |= is_contradicted and record.in_a_row > 0
@@ -152,12 +168,15 @@ class Blame:
             self._sources.add(failure.source)
         if len(self._events) < _DOWN_AFTER:
             self._events.add(failure.event)
-        # Without other traffic, only a request that was left unanswered points at its event.
-        is_unanswered = failure.status in {None, 504}
-        is_alone = is_unanswered and len(self._events) < _DOWN_AFTER and not self._not_sent
-        is_to_blame = is_alone or (is_contradicted and failure.was_up)
+        record.is_unanswered = failure.status in _UNANSWERED
+        is_singled_out = failure.was_checked and self._is_alone(record)
+        is_to_blame = is_singled_out or (is_repeat and is_contradicted and failure.was_up)
         counts = failure.attempt > 1 and failure.status != 429 and is_to_blame
         return Verdict(counts, self._is_general(failure, record), self._delay_s(failure, now_s))
+
+    def _is_alone(self, record: _Record) -> bool:
+        """Without other traffic, only a request that was left unanswered points at its event."""
+        return record.is_unanswered and len(self._events) < _DOWN_AFTER and not self._not_sent
 
     def _is_general(self, failure: Failure, record: _Record) -> bool:
         if failure.asks_for_pause:

@@ -24,7 +24,7 @@ _REQUEST_TIMEOUT: Final = 408
 
 
 class Connections:
-    """Posts requests over reused connections. It follows no redirect."""
+    """Sends requests over reused connections. It follows no redirect."""
 
     def __init__(self, dialer: Dialer, name: str) -> None:
         self._dialer = dialer
@@ -36,17 +36,28 @@ class Connections:
         #: All webhooks share the threads for lookups, so a stalled name server gets only one.
         self._resolving = trio.Lock()
 
-    async def post(
-        self, origin: Origin, path: str, headers: Headers, body: bytes, timeout_s: float
+    def forwards(self, origin: Origin) -> bool:
+        """Tell whether a proxy reads the requests to an origin, and so may respond itself."""
+        return self._dialer.forwards(origin)
+
+    async def request(
+        self,
+        method: bytes,
+        origin: Origin,
+        path: str,
+        headers: Headers,
+        body: bytes,
+        *,
+        timeout_s: float,
     ) -> Response:
         """Send one request, or raise NoResponse."""
         deadline_s = trio.current_time() + timeout_s
-        is_forwarded = self._dialer.forwards(origin)
+        is_forwarded = self.forwards(origin)
         if is_forwarded:
             path, headers = f"{origin}{path}", [*headers, *self._dialer.proxy_headers]
         framing = (b"host", origin.authority.encode()), (b"content-length", b"%d" % len(body))
-        request = h11.Request(method=b"POST", target=path, headers=[*framing, *headers])
-        response = await self._post(origin, request, body, deadline_s)
+        request = h11.Request(method=method, target=path, headers=[*framing, *headers])
+        response = await self._send(origin, request, body, deadline_s)
         if is_forwarded and response.status == PROXY_LOGIN_REQUIRED:
             raise NotSent(f"the proxy refused the request: {proxy_refusal(response.status)}")
         return response
@@ -56,7 +67,7 @@ class Connections:
         while self._idle and trio.current_time() - self._idle[0].idle_since_s >= idle_s:
             await self._idle.popleft().aclose()
 
-    async def _post(
+    async def _send(
         self, origin: Origin, request: h11.Request, body: bytes, deadline_s: float
     ) -> Response:
         if (link := await self._reuse(origin)) is not None:

@@ -29,6 +29,10 @@ class NotSent(NoResponse):
     """The request did not reach the endpoint, so the event cannot be the cause."""
 
 
+class TimedOut(NoResponse):
+    """The request was sent, and no status came in time."""
+
+
 class Response(NamedTuple):
     """The parts of a response that matter to the sender."""
 
@@ -74,7 +78,7 @@ class Link:
             with trio.fail_at(deadline_s):
                 head = await self._ask(request, body)
         except trio.TooSlowError:
-            raise NoResponse("timeout") from None
+            raise TimedOut("timeout") from None
         status = head.status_code
         if 200 <= status < 300:
             unfinished = await self._skip_body(deadline_s, _ACCEPTED_BYTES_MAX)

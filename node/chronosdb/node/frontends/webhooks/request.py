@@ -104,11 +104,41 @@ def request_headers(target: Target, event: Delivery, now_ms: int) -> Headers:
         headers[b"chronos-key"] = quote_from_bytes(event.key, "/:").encode()
     headers.update(target.headers.pairs)
     if event.meta:
-        used = len(target.path) + sum(len(name) + len(text) + 4 for name, text in headers.items())
-        headers = dict(_meta_headers(event.meta, _HEAD_BYTES - used)) | headers
+        headers = dict(_meta_headers(event.meta)) | headers
     if b"content-type" not in headers:
         headers[b"content-type"] = _content_type(event.payload)
     return list(headers.items())
+
+
+def check_headers(target: Target, size: int) -> Headers:
+    """Return the headers of a request without an event, padded to at least `size` bytes."""
+    headers = [(b"user-agent", WEBHOOK_AGENT.encode()), *target.headers.pairs]
+    if (missing := size - head_bytes(headers)) > 0:
+        headers.append((b"chronos-padding", b"x" * missing))
+    return headers
+
+
+def head_bytes(headers: Headers) -> int:
+    """Return the size of headers on the wire."""
+    return sum(len(name) + len(value) + 4 for name, value in headers)
+
+
+def shortened(headers: Headers, path: str) -> Headers | None:
+    """Leave out the event's largest headers until any server takes the rest; None if none need go."""
+    by_name = dict(headers)
+    text = by_name.get(b"chronos-meta", b"")
+    excess = min(len(path) + head_bytes(headers) - _HEAD_BYTES, len(text) - _META_BYTES_MIN)
+    if excess <= 0:
+        return None
+    meta = json.loads(text)
+    sizes = {name: len(_compact({name: value})) - 1 for name, value in meta.items()}
+    for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
+        del meta[name]
+        if (excess := excess - sizes[name]) <= 0:
+            break
+    by_name[b"chronos-meta"] = _compact(meta).encode()
+    by_name[b"chronos-meta-omitted"] = b"%d" % (len(sizes) - len(meta))
+    return list(by_name.items())
 
 
 def _webhook_id(topic: str, group: str, event: Delivery) -> bytes:
@@ -120,25 +150,15 @@ def _webhook_id(topic: str, group: str, event: Delivery) -> bytes:
     return b"msg_" + blake2b(place.encode() + event.message_id, digest_size=16).hexdigest().encode()
 
 
-def _meta_headers(raw: bytes, room: int) -> Iterator[tuple[bytes, bytes]]:
-    """Yield the headers for an event's own. The largest are left out until the rest fit `room`."""
+def _meta_headers(raw: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yield the headers for an event's own."""
     meta = {name: header_value(value) for name, value in decode_meta(raw).items()}
     for name, value in meta.items():
         if name.lower() in _PASSED_ON and isinstance(value, str) and _PRINTABLE.fullmatch(value):
-            room -= len(name) + len(value) + 4
             yield name.lower().encode(), value.encode()
     # msgspec writes what the HTTP API does; `json` then escapes all but printable ASCII.
     plain = json.loads(msgspec.json.encode(meta))
-    text = _compact(plain)
-    if (excess := len(text) - max(room, _META_BYTES_MIN)) > 0:
-        sizes = {name: len(_compact({name: value})) - 1 for name, value in plain.items()}
-        for name in sorted(sizes, key=sizes.__getitem__, reverse=True):
-            del plain[name]
-            if (excess := excess - sizes[name]) <= 0:
-                break
-        text = _compact(plain)
-        yield b"chronos-meta-omitted", b"%d" % (len(sizes) - len(plain))
-    yield b"chronos-meta", text.encode()
+    yield b"chronos-meta", _compact(plain).encode()
 
 
 def _compact(value: object) -> str:

@@ -6,6 +6,7 @@ import logging
 import math
 from collections import Counter
 from collections.abc import Hashable
+from contextlib import suppress
 from typing import Final, NamedTuple
 
 import trio
@@ -19,6 +20,7 @@ from chronosdb.node.frontends.webhooks.blame import UNAVAILABLE, Failure
 from chronosdb.node.frontends.webhooks.capacity import CallMemory
 from chronosdb.node.frontends.webhooks.connections import Connections
 from chronosdb.node.frontends.webhooks.dialer import Dialer
+from chronosdb.node.frontends.webhooks.endpoint import Endpoint
 from chronosdb.node.frontends.webhooks.leases import Leases, Settlement
 from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
 from chronosdb.node.frontends.webhooks.request import Delivery, deliveries, request_headers
@@ -44,6 +46,8 @@ _GONE_MAX: Final = 10_000
 #: A webhook is failing after this many failed calls in a row, until it has made none for so long.
 _FAILING_AFTER: Final = 5
 _FAILING_MS: Final = 24 * 3_600_000
+#: It is neither failing nor down once no event waits and no call has failed for this long.
+_QUIET_S: Final = 5.0
 #: The due retries that a probe passes over in search of a fresh event.
 _PASSED_OVER_MAX: Final = 64
 _PROBES_ONLY: Final = "not sent, because the endpoint is down"
@@ -54,10 +58,12 @@ _INTERRUPTED: Final = Settlement("nack", 0, "the webhook's sender stopped", coun
 
 class _Call(NamedTuple):
     pace: pace.Pace
+    endpoint: Endpoint
     event: Delivery
     #: What was known when it began.
     slowdowns: int
     was_up: bool
+    was_checked: bool
     started_s: float
 
 
@@ -82,6 +88,10 @@ class Sender:
         self._last_failure_ms: int | None = None
         self._last_error = ""
         self._failed_in_a_row = 0
+        #: Set by each failed call.
+        self._failed = Signal()
+        #: Whether the group has run out of events since the last failed call.
+        self._has_drained = False
         #: The events whose 410 has paused the group, the oldest first.
         self._gone_events: dict[Hashable, None] = {}
         #: Set when a call may have become possible.
@@ -109,11 +119,7 @@ class Sender:
 
     def status(self) -> m.WebhookStatus:
         """Return the state of the endpoint, and the results of the calls so far."""
-        state = "slowed" if self._pace.is_slowed(trio.current_time()) else "active"
-        quiet_ms = self._env.clock.now_ms() - (self._last_failure_ms or 0)
-        if self._failed_in_a_row >= _FAILING_AFTER and quiet_ms < _FAILING_MS:
-            state = "failing"
-        state = "down" if self._pace.blame.is_down else state
+        state = self._state()
         return m.WebhookStatus(
             state,
             detail="" if state == "active" else self._last_error,
@@ -125,12 +131,22 @@ class Sender:
             last_error=self._last_error,
         )
 
+    def _state(self) -> str:
+        if not self._has_drained:
+            if self._pace.blame.is_down:
+                return "down"
+            quiet_ms = self._env.clock.now_ms() - (self._last_failure_ms or 0)
+            if self._failed_in_a_row >= _FAILING_AFTER and quiet_ms < _FAILING_MS:
+                return "failing"
+        return "slowed" if self._pace.is_slowed(trio.current_time()) else "active"
+
     async def run(self) -> None:
         """Deliver events until stopped."""
         topic, group = self.target.topic, self.target.group
         try:
             async with trio.open_nursery() as settling:
                 self._leases = Leases(self._session, topic, group, settling, self._changed)
+                settling.start_soon(self._watch_backlog)
                 request = Pull(topic, group, None, "earliest", 1, _WAIT_MS)
                 with self._calling:
                     async with trio.open_nursery() as calls:
@@ -142,6 +158,18 @@ class Sender:
                 settling.cancel_scope.cancel()
         finally:
             await self._connections.close_idle(0)
+
+    async def _watch_backlog(self) -> None:
+        """End a problem when no event is left whose success could end it."""
+        while True:
+            await self._failed.wait()
+            while self._state() in {"failing", "down"}:
+                calls = self.calls.total()
+                await trio.sleep(_QUIET_S)
+                with suppress(ChronosError):  # `_pull` reports that the group is out of reach.
+                    group = await self._session.describe_group(self.target.topic, self.target.group)
+                    is_empty = not group.lag and not group.unknown
+                    self._has_drained = is_empty and calls == self.calls.total()
 
     async def _pull(self, request: Pull, calls: trio.Nursery) -> None:
         backoff = Backoff(0.05, 1.0)
@@ -220,14 +248,23 @@ class Sender:
         blame, now_s = self._pace.blame, trio.current_time()
         if wait_s := blame.skip_s(event.source, now_s):
             return _put_off(wait_s, _KEY_WAITS)
-        call = _Call(self._pace, event, self._pace.slowdowns, blame.is_up, now_s)
-        target, now_ms = self.target, self._env.clock.now_ms()
-        headers = request_headers(target, event, now_ms)
+        target, its_pace = self.target, self._pace
+        endpoint = Endpoint(self._connections, target)
         blame.begin(event.source)
         try:
-            response = await self._connections.post(
-                target.origin, target.path, headers, event.payload, target.timeout_ms / 1000
+            needs_check = event.lease.attempt > 1 and blame.needs_check(event.source)
+            is_checked = needs_check and await endpoint.answers()
+            call = _Call(
+                its_pace,
+                endpoint,
+                event,
+                slowdowns=its_pace.slowdowns,
+                was_up=blame.is_up,
+                was_checked=is_checked,
+                started_s=trio.current_time(),
             )
+            headers = request_headers(target, event, self._env.clock.now_ms())
+            response = await endpoint.post(headers, event.payload)
         except NotSent as error:
             self._not_sent(call, str(error), 0)
             # The event is the next probe too, so it arrives as soon as possible.
@@ -243,6 +280,8 @@ class Sender:
         if 200 <= status < 300:
             self._answered(call, "delivered")
             self._last_success_ms, self._failed_in_a_row = self._env.clock.now_ms(), 0
+            if call.endpoint.has_refused_size:
+                self._note_omission(call.event)
             if response.unfinished:
                 self._note_error(
                     f"the body of HTTP {status} did not end ({response.unfinished}); its event"
@@ -251,12 +290,17 @@ class Sender:
             return _ACK
         reason = f"HTTP {status}" + (" (redirects are not followed)" if status // 100 == 3 else "")
         wait_s = pace.retry_after_s(response.retry_after, self._env.clock.now_ms())
-        if status in UNAVAILABLE:
+        may_be_outage = call.endpoint.may_be_outage(status)
+        if status in UNAVAILABLE or (may_be_outage and not await call.endpoint.answers()):
             return self._unavailable(call, reason, status, wait_s)
         if status == 410 and call.event.identity not in self._gone_events:
             return await self._gone(call, reason)
+        # An outage can end between a call and its check.
+        was_in_outage = may_be_outage and call.pace.blame.awaits_answer(call.event.source)
         self._answered(call, "rejected")
         self._note_failure(reason)
+        if was_in_outage:
+            return Settlement("nack", 0, reason, counts=False)
         return _failed_attempt(reason, wait_s)
 
     def _answered(self, call: _Call, outcome: str) -> None:
@@ -285,6 +329,7 @@ class Sender:
             status,
             asks_for_pause,
             call.was_up,
+            call.was_checked,
             call.started_s,
         )
         verdict = blame.failed(failure, now_s)
@@ -320,8 +365,19 @@ class Sender:
             del self._gone_events[next(iter(self._gone_events))]
         return Settlement("nack", 0, reason, counts=False)
 
+    def _note_omission(self, event: Delivery) -> None:
+        problem = (
+            f"event {event.message_id.decode(errors='replace')!r} was delivered without its largest"
+            " headers, because the endpoint refused their size; raise the server's limit, or move"
+            " them into the payload"
+        )
+        logger.warning("webhook %s: %s", self._name, problem)
+        self._note_error(problem)
+
     def _note_failure(self, reason: str) -> None:
         self._failed_in_a_row += 1
+        self._has_drained = False
+        self._failed.set()
         self._note_error(reason)
 
     def _note_error(self, reason: str) -> None:
