@@ -145,6 +145,32 @@ def test_retrying_parked_rows_does_not_undo_later_ones(db, dsn, table, name):
     ]
 
 
+@pytest.mark.parametrize("verb", ["publish", "reschedule"])
+def test_a_corrected_time_supersedes_the_parked_row(db, dsn, table, name, verb):
+    db.create_topic(topic := f"{name}-near", max_delay_ms="730d")
+    options = {"message_id": "a"} | ({"payload": b""} if verb == "publish" else {})
+    if verb == "reschedule":
+        db.publish(topic, b"", after="3d", **options)
+    for at in ("2190-01-01T00:00Z", due_ms := now_ms() + 86_400_000):
+        with committed(dsn) as sql:
+            getattr(outbox, verb)(sql, topic, at=at, **options)
+        drain(db, table)
+    assert table.retry() == 0
+    until(lambda: [one.schedule_ts for one in db.pending(topic)] == [due_ms])
+
+
+def test_a_cancel_supersedes_a_row_that_its_own_batch_parks(db, dsn, table, name):
+    with committed(dsn) as sql:
+        outbox.reschedule(sql, topic := f"{name}-late", "a", after="1d")
+    drain(db, table)
+    db.create_topic(topic)
+    with committed(dsn) as sql:
+        outbox.publish(sql, topic, b"", message_id="a", after="1d")
+        outbox.cancel(sql, topic, "a")
+    drain(db, table)
+    assert table.retry() == 0
+
+
 def test_retry_leaves_a_row_that_the_stamped_batch_cancels(db, dsn, table, name):
     topic = f"{name}-late"
     with committed(dsn) as sql:

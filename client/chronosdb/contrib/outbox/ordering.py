@@ -1,7 +1,7 @@
 """The order of rows for one event, when some of them are parked.
 
-A later publish or reschedule is parked behind them, because it depends on them. A later cancel or
-replacement does not: it goes ahead and makes them obsolete, so that a bad row cannot block it.
+A later row that does not need them goes ahead and makes them obsolete, so that a bad row cannot block
+its own correction. Any other is parked behind them.
 """
 
 from __future__ import annotations
@@ -31,12 +31,18 @@ def order(rows: Sequence[Row], parked: Sequence[Earlier]) -> Order:
     for row in rows:
         others = by_event.get((row.topic, row.message_id), [])
         earlier = [one for one in others if one.id < row.id and _concerns(row, one)]
-        if row.verb in {"cancel", "replace"}:
+        if all(_supersedes(row, one) for one in earlier):
             found.obsolete.extend(earlier)
             others[:] = [one for one in others if one not in earlier]
-        elif earlier:
+        else:
             found.behind[row.id] = earlier[0].id
+            others.append(Earlier(row.id, row.verb, row.topic, row.message_id, row.key))
     return found
+
+
+def _supersedes(row: Row, earlier: Earlier) -> bool:
+    """Tell whether a row settles everything that an earlier one for its event would."""
+    return row.verb in {"cancel", "replace", earlier.verb}
 
 
 def _concerns(row: Row, earlier: Earlier) -> bool:

@@ -130,7 +130,7 @@ class Relay:
         for one in obsolete:
             table.discard(one.id)
             log.warning(
-                "parked outbox row %d is deleted: its event was cancelled or replaced", one.id
+                "parked outbox row %d is deleted: a later row for its event supersedes it", one.id
             )
         table.delete(batch)
         self.relayed += len(rows)
