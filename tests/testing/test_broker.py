@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import threading
 import time
 from dataclasses import replace
 
@@ -220,3 +221,33 @@ async def test_time_passes_at_its_real_speed_while_a_thread_works(chronos_broker
         before_ms, before_s = chronos_broker.now_ms, time.monotonic()
         await trio.to_thread.run_sync(time.sleep, 0.2)
         assert chronos_broker.now_ms - before_ms <= (time.monotonic() - before_s) * 1000 + 1
+
+
+@pytest.mark.parametrize("poll_s", [60, 0.02])
+async def test_advance_does_not_wait_for_an_unrelated_thread(chronos_broker, nursery, poll_s):
+    async def listen():
+        while not await trio.to_thread.run_sync(done.wait, poll_s):
+            pass
+
+    done, before_ms = threading.Event(), chronos_broker.now_ms
+    nursery.start_soon(listen)
+    await chronos_broker.advance(seconds=3)
+    done.set()
+    assert chronos_broker.now_ms - before_ms == 3000
+
+
+@pytest.mark.parametrize("after", [0, 10])
+async def test_advance_waits_for_the_thread_of_a_handler(chronos_broker, after):
+    worker, handled = Worker(), []
+
+    @worker.handler("t", group="g")
+    async def handle(text: str) -> None:
+        await trio.to_thread.run_sync(time.sleep, 0.3)
+        handled.append(text)
+
+    async with chronos_broker.connect() as db:
+        await db.create_topic("t")
+        async with worker.running(db):
+            await db.publish("t", "report", after=after)
+            await chronos_broker.advance(seconds=10)
+            assert handled == ["report"]

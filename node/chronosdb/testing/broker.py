@@ -63,7 +63,7 @@ class Broker:
     async def __aenter__(self) -> Self:
         self._trio_clock = _mock_clock()
         self._nursery = await self._stack.enter_async_context(trio.open_nursery())
-        self._threads = ThreadPacing(self._trio_clock, self._nursery)
+        self._threads = ThreadPacing(self._trio_clock, self._nursery, self._is_handling)
         trio.lowlevel.add_instrument(self._threads)
         self._stack.callback(trio.lowlevel.remove_instrument, self._threads)
         self._machine = Machine(
@@ -151,11 +151,11 @@ class Broker:
             TypeError: `when` is a naive datetime.
         """
         when_ms = time_ahead(when, self.now_ms, "; use step_clock() to set the wall clock back")
-        await wait_all_tasks_blocked()
-        while (next_ms := self._next_stop_ms()) is not None and next_ms < when_ms:
-            await self._leap_to(next_ms)
-        await self._leap_to(when_ms)
-        await self._machine.settle()
+        async with self._threads.advancing((when_ms - self.now_ms) / 1000):
+            while (next_ms := self._next_stop_ms()) is not None and next_ms < when_ms:
+                await self._leap_to(next_ms)
+            await self._leap_to(when_ms)
+            await self._machine.settle()
 
     def step_clock(self, seconds: float) -> None:
         """Step the wall clock forward, or back if negative, as an operator or NTP would.
@@ -191,6 +191,9 @@ class Broker:
 
     def _make_recorder(self) -> DeliveryRecorder:
         return DeliveryRecorder(lambda: max(self.now_ms, self._latest_ms), self.deliveries.append)
+
+    def _is_handling(self) -> bool:
+        return any(inbox.credits.held for db in self._clients for inbox in db._inboxes)  # noqa: SLF001
 
     def _next_stop_ms(self) -> int | None:
         """Return the node's next deadline, or the next lease renewal for a handler if sooner."""

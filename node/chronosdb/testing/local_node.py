@@ -11,10 +11,12 @@ import datetime as dt
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import replace
+from importlib.metadata import version
 from typing import Any, Final, Self, final
 
 import trio
@@ -144,6 +146,12 @@ class LocalNode:
             raise ImportError(
                 "advance needs time-machine: install ChronosDB's `testing` extra"
             ) from None
+        if (found := version("time-machine")).startswith(("1.", "2.")):
+            warnings.warn(
+                f"time-machine {found} may also move the monotonic clock, so that `advance` ends"
+                " every asyncio timeout: install time-machine 3.0 or later",
+                stacklevel=2,
+            )
         self._travel = time_machine.travel(time.time(), tick=True)
         self._traveller = self._travel.start()
 
