@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from uuid import uuid4
 
 import pytest
@@ -386,3 +386,36 @@ def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path):
             running.ack()
             until(lambda: db.group("jobs", "celery").lag == 0)
             connection.close()
+
+
+def test_a_longer_retry_policy_extends_a_send_through_an_outage(tmp_path):
+    listen = "--listen", f"127.0.0.1:{free_port()}"
+    with Connection(f"chronos://{listen[1]}?timeout=600ms") as connection, ExitStack() as nodes:
+        with running_node(tmp_path, *listen):
+            connection.ensure_connection(max_retries=20)
+        errors = []
+
+        def failed(error, _interval):
+            errors.append(error)
+            if len(errors) == 1:
+                nodes.enter_context(running_node(tmp_path, *listen))
+
+        policy = {"max_retries": 30, "interval_start": 0, "interval_step": 0, "errback": failed}
+        send(connection, 1, retry=True, retry_policy=policy)
+        assert errors
+        with connect(listen[1]) as db:
+            assert len(list(db.replay("jobs"))) == 1
+
+
+def test_a_producer_that_may_not_create_topics_can_use_every_priority(tmp_path):
+    (tmp_path / "token").write_text(token := "the-token-of-the-administrator")
+    with (
+        running_node(tmp_path / "data", "--admin-token-file", tmp_path / "token") as address,
+        connect(address, token=token) as admin,
+        Connection(f"chronos://:{token}@{address}") as worker,
+    ):
+        receiver = Receiver(worker)
+        web = admin.auth.create_user("web", ["publish:*", "read:*", "consume:*"])
+        with Connection(f"chronos://:{web.token}@{address}") as producer:
+            send(producer, "low", priority=9)
+        assert receiver.ack_all(1) == ["low"]

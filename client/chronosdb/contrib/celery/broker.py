@@ -69,13 +69,13 @@ class Broker:
         #: The last error that outlasted the client's retries, and when it was raised.
         self._outage: tuple[str, float] | None = None
 
-    def check(self) -> None:
+    def check(self, *, is_patient: bool) -> None:
         """Raise unless a node answers.
 
         kombu follows a failed request with several attempts to connect. The client has retried
-        already, so they must not take another timeout each.
+        already, so they take another timeout each only if the application `is_patient`.
         """
-        if self._outage is not None and now_s() < self._outage[1] + _DOWN_S:
+        if not is_patient and self._outage is not None and now_s() < self._outage[1] + _DOWN_S:
             raise ConnectionLost(self._outage[0])
         started_s = now_s()
         try:

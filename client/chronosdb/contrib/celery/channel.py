@@ -313,6 +313,8 @@ class Channel(StdChannel):
         try:
             broker.revocations.load()
             broker.queues.create(queue, 0)
+            if self.connection.creates_priorities:
+                broker.queues.create_for_producers(queue)
             self._subscribe(consumer_tag, broker.queues.topics(queue))
         finally:
             broker.watch.add(self._wake)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import datetime as dt
 from typing import Any, Final
 
@@ -49,11 +48,27 @@ def _midnight(zone: dt.tzinfo, days: int, after_ms: int) -> int:
 
 
 def _estimate(schedule: Any, from_ms: int) -> int:
-    start = _EPOCH + from_ms * _MILLISECOND
-    local, frozen = start.astimezone(schedule.tz), copy.copy(schedule)
-    frozen.app, frozen.nowfun = schedule.app, lambda: local
-    found_ms = (start + frozen.remaining_estimate(local) - _EPOCH) // _MILLISECOND
+    found_ms = from_ms + _remaining_ms(schedule, from_ms, from_ms)
+    if isinstance(schedule, schedules.crontab):
+        # Before Celery 5.5.2, an estimate across a change of the clocks is off by that change.
+        found_ms += _remaining_ms(schedule, from_ms, found_ms)
     return int(-(-found_ms // _MINUTE_MS) * _MINUTE_MS)
+
+
+def _remaining_ms(schedule: Any, last_ms: int, now_ms: int) -> int:
+    remaining = _frozen(schedule, now_ms).remaining_estimate(_local(schedule, last_ms))
+    return int(remaining // _MILLISECOND)
+
+
+def _frozen(schedule: Any, now_ms: int) -> Any:
+    """Return a copy whose clock stands at a time. `copy` would lose a subclass's attributes."""
+    frozen = object.__new__(type(schedule))
+    vars(frozen).update(vars(schedule), nowfun=lambda: _local(schedule, now_ms))
+    return frozen
+
+
+def _local(schedule: Any, time_ms: int) -> dt.datetime:
+    return (_EPOCH + time_ms * _MILLISECOND).astimezone(schedule.tz)
 
 
 def upcoming(schedule: Any, last_ms: int, now_ms: int) -> int:

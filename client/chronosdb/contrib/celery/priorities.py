@@ -25,6 +25,11 @@ class Priorities:
     steps: tuple[int, ...]
     maximum: int = 0
 
+    @property
+    def bands(self) -> list[int]:
+        """All possible bands. A producer may not know the maximum, and then uses the steps."""
+        return sorted({*self.steps, *range(min(self.maximum, _BANDS_MAX) + 1)})
+
     def band(self, priority: Any) -> int:
         """Return the band of a message's priority."""
         value = max(0, int(priority or 0))

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import logging
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial
 from typing import Final
 
-from chronosdb.client import Conflict, NotFound
+from chronosdb.client import ChronosError, Conflict, NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
@@ -15,6 +16,8 @@ from chronosdb.contrib.celery.names import GROUP, Names, split_band
 from chronosdb.contrib.celery.priorities import Priorities
 from chronosdb.contrib.celery.storing import store
 from chronosdb.contrib.celery.topics import ensure_topic, has_topic, or_create
+
+log: Final = logging.getLogger("chronosdb.celery")
 
 #: Finished tasks can be looked up for a day. Unfinished ones are kept however old they are.
 RETENTION_MS: Final = 24 * 3_600_000
@@ -67,6 +70,17 @@ class Queues:
                 self._bindings.announce(topic)
         self._created.add(topic)
         return topic
+
+    def create_for_producers(self, queue: str) -> None:
+        """Create all of a queue's bands, if the cluster can deny that to a producer."""
+        try:
+            if self._db.auth.whoami() is not None:
+                for band in self.priorities(queue).bands:
+                    self.create(queue, band)
+        except ChronosError as error:
+            if error.retryable:
+                raise
+            log.warning("the producers of queue %r must create its priorities: %r", queue, error)
 
     def exists(self, queue: str) -> bool:
         """Tell whether any process has declared a queue."""

@@ -21,6 +21,13 @@ from chronosdb.contrib.celery.settings import join_urls, read_settings
 
 #: How long deliveries may keep the worker's event loop from its acks, timers and results.
 _TURN_S: Final = 0.005
+#: Celery's default `task_publish_retry_policy`.
+_DEFAULT_POLICY: Final = {
+    "max_retries": 3,
+    "interval_start": 0,
+    "interval_step": 0.2,
+    "interval_max": 1,
+}
 
 
 class Transport(base.Transport):
@@ -47,6 +54,7 @@ class Transport(base.Transport):
             client.hostname, self._token, client.ssl, options.get("global_keyprefix") or ""
         )
         self._steps = check_steps(options.get("priority_steps", STEPS))
+        self.creates_priorities = bool(options.get("create_priorities", True))
         self.channels: list[Channel] = []
         self._channel_ids = count(1)
         self._process = os.getpid()
@@ -77,7 +85,7 @@ class Transport(base.Transport):
     def establish_connection(self) -> Transport:
         """Check that a node answers."""
         if not is_offline():
-            self.broker().check()
+            self.broker().check(is_patient=_asks_for_patience(self.client.transport_options))
         return self
 
     def close_connection(self, connection: object) -> None:  # noqa: ARG002 - it is `self`
@@ -159,3 +167,12 @@ class Transport(base.Transport):
     def broker(self) -> Broker:
         """Return what the connections of this process share."""
         return shared_broker(self._settings, self._steps)
+
+
+def _asks_for_patience(options: dict[str, Any]) -> bool:
+    """Tell whether a send's retry policy, which kombu copies into the options, exceeds the default."""
+    return any(
+        options[name] is None or options[name] > default
+        for name, default in _DEFAULT_POLICY.items()
+        if name in options
+    )
