@@ -5,13 +5,18 @@ from __future__ import annotations
 import json
 import os
 import signal
+import sqlite3
 import time
+from contextlib import ExitStack, closing
 from pathlib import Path
 
-from celery import Celery, shared_task
+from celery import Celery, Task, chain, group, shared_task
 from celery.exceptions import Reject
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
+
+from chronosdb.contrib import outbox
+from chronosdb.contrib.celery import through_outbox
 
 
 def make_app(url: str, directory: Path, **settings: object) -> Celery:
@@ -76,6 +81,47 @@ def _job(task, label: str, *, wait: bool = False, retries: int = 0, pause: float
 
 early = shared_task(name="early", bind=True)(_job)
 late = shared_task(name="late", bind=True, acks_late=True)(_job)
+
+
+@shared_task(name="transactional", bind=True)
+def transactional(task, way: str) -> None:
+    """Send a task through the outbox, and then continue in a way that rolls it back."""
+    if task.request.retries:
+        note("retry")
+        return
+    with closing(sqlite3.connect("shop.db")) as sql, sql, through_outbox(sql):
+        outbox.create_table(sql)
+        record.delay("rolled back")
+        if way == "retry":
+            raise task.retry(countdown=0)
+        steps = [record.si(way), total.si(1)]
+        task.replace({"task": steps[0], "chain": chain(steps), "group": group(steps)}[way])
+
+
+class Enclosed(Task):
+    """A task whose hooks keep a transaction open while Celery sends its callbacks."""
+
+    def before_start(self, *_):
+        self.request.stack = stack = ExitStack()
+        sql = stack.enter_context(closing(sqlite3.connect("shop.db")))
+        outbox.create_table(sql)
+        stack.enter_context(through_outbox(sql))
+
+    def after_return(self, *_):
+        self.request.stack.close()
+
+
+@shared_task(name="enclosed", base=Enclosed)
+def enclosed() -> None:
+    record.si("rolled back").delay()
+
+
+@shared_task(name="gated", bind=True)
+def gated(task, countdown: float) -> None:
+    """Retry once, when the file "go" exists."""
+    _job(task, f"attempt {task.request.retries + 1}", wait=True)
+    if not task.request.retries:
+        raise task.retry(countdown=countdown)
 
 
 @shared_task(name="rejected", acks_late=True)

@@ -12,8 +12,9 @@ from kombu import Connection
 
 from chronosdb.client import InvalidArgument
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.names import Names, event_id, is_temporary, split_band
+from chronosdb.contrib.celery.names import Names, is_temporary
 from chronosdb.contrib.celery.priorities import STEPS, Priorities
+from chronosdb.contrib.task_identity import event_id, split_band
 from chronosdb.wire.limits import NAME_PATTERN
 
 UUID = "0e0f8a52-7f5e-4c0e-9d5a-1f2f3a4b5c6d"

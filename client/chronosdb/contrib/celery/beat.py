@@ -18,10 +18,11 @@ from kombu.exceptions import OperationalError
 from chronosdb.client import ChronosError, Conflict
 from chronosdb.contrib.celery.broker import Broker
 from chronosdb.contrib.celery.diversion import Diversion, diverted
-from chronosdb.contrib.celery.names import digest, event_id, uuid_of
+from chronosdb.contrib.celery.names import uuid_of
 from chronosdb.contrib.celery.occurrences import following, upcoming
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
 from chronosdb.contrib.celery.transport import Transport
+from chronosdb.contrib.task_identity import digest, event_id
 
 log: Final = logging.getLogger("celery.beat")
 

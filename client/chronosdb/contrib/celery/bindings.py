@@ -16,9 +16,9 @@ from kombu.transport.virtual.exchange import TopicExchange
 
 from chronosdb.client import NotFound
 from chronosdb.client.sync import SyncClient
-from chronosdb.contrib.celery.names import digest
 from chronosdb.contrib.celery.runtime import now_s
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
+from chronosdb.contrib.task_identity import digest
 
 #: 9999-01-01.
 _NEVER_MS: Final = 253_370_764_800_000

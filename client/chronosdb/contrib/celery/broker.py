@@ -12,6 +12,7 @@ from kombu.exceptions import ChannelError
 from chronosdb.client import ChronosError, ConnectionLost
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery.bindings import Bindings
+from chronosdb.contrib.celery.continuation import is_continuation
 from chronosdb.contrib.celery.diversion import current_diversion
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.mailboxes import Mailbox, Mailboxes
@@ -19,7 +20,7 @@ from chronosdb.contrib.celery.names import Names, is_reply_queue
 from chronosdb.contrib.celery.notices import Notices
 from chronosdb.contrib.celery.queues import Queues
 from chronosdb.contrib.celery.revocation import Revocations, revoked_ids
-from chronosdb.contrib.celery.runtime import now_s
+from chronosdb.contrib.celery.runtime import now_s, sleep
 from chronosdb.contrib.celery.settings import Settings
 from chronosdb.contrib.celery.storing import blind_event
 from chronosdb.contrib.celery.watch import Watch
@@ -36,6 +37,8 @@ _UNSUPPORTED: Final = (
 _DOWN_S: Final = 2.0
 #: A failure within this time, such as a refused first connection, has used no timeout.
 _QUICK_S: Final = 0.5
+#: How long each attempt to send a task's continuation waits for a node. Celery drops one that it cannot send.
+_CONTINUATION_S: Final = 150.0
 
 
 class Exchange(NamedTuple):
@@ -64,6 +67,7 @@ class Broker:
         self.mailboxes = Mailboxes(self.db, names, self.bindings)
         self.revocations = Revocations(self.db, names.revoked)
         self.watch = Watch(self.db, names.bindings, self._refresh)
+        self._replaces_any = settings.replace_other_tasks
         #: Set in a Celery worker.
         self.notices: Notices | None = None
         #: The last error that outlasted the client's retries, and when it was raised.
@@ -75,14 +79,26 @@ class Broker:
         kombu follows a failed request with several attempts to connect. The client has retried
         already, so they take another timeout each only if the application `is_patient`.
         """
-        if not is_patient and self._outage is not None and now_s() < self._outage[1] + _DOWN_S:
+        is_continuing = is_continuation()
+        if (
+            not (is_patient or is_continuing)
+            and self._outage is not None
+            and now_s() < self._outage[1] + _DOWN_S
+        ):
             raise ConnectionLost(self._outage[0])
         started_s = now_s()
-        try:
-            self.db.ping()
-        except ChronosError as error:
-            self.note_failure(error, started_s)
-            raise
+        while True:
+            try:
+                self.db.ping()
+            except ChronosError as error:
+                if not (
+                    error.retryable and is_continuing and now_s() < started_s + _CONTINUATION_S
+                ):
+                    self.note_failure(error, started_s)
+                    raise
+                sleep(_QUICK_S)
+            else:
+                return
 
     def note_failure(self, error: ChronosError, started_s: float) -> None:
         """Record the error of a request for `check`, unless it came at once."""
@@ -146,18 +162,21 @@ class Broker:
 
     def _put(self, queue: str, envelope: Envelope, send_id: str) -> None:
         """Store a message in a queue, or without one, in the temporary queues of its exchange."""
-        diversion = current_diversion.get()
+        diversion = current_diversion()
         if diversion is not None and envelope.task_id is not None:
             topic = (
                 self.queues.topic_for(queue, envelope, create=not diversion.is_offline)
                 if queue
                 else self.mailboxes.create(envelope.exchange)
             )
-            diversion.publish(topic, **blind_event(envelope, send_id))
+            diversion.publish(
+                topic, **blind_event(envelope, send_id, replaces_any=self._replaces_any)
+            )
         elif diversion is not None and envelope.is_old_task:
             raise ChannelError("beat and the outbox need task_protocol = 2; the task was not sent")
         elif queue:
-            self.queues.put(queue, envelope, send_id)
+            envelope = self.revocations.applied_to(envelope)
+            self.queues.put(queue, envelope, send_id, replaces_any=self._replaces_any)
         else:
             self.mailboxes.send(envelope, send_id)
 

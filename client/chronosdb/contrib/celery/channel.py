@@ -22,9 +22,10 @@ from chronosdb.contrib.celery.early_acks import EarlyAcks
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.leases import Lease, Leases
 from chronosdb.contrib.celery.mailboxes import Mailbox
-from chronosdb.contrib.celery.names import is_reply_queue, is_temporary, split_band
+from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
 from chronosdb.contrib.celery.notices import Notices
 from chronosdb.contrib.celery.runtime import new_id, now_s
+from chronosdb.contrib.task_identity import split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -463,7 +464,7 @@ class Channel(StdChannel):
             log.warning("event %r of topic %r becomes a dead letter: %s", name, topic, error)
             self._leases.reject(lease, str(error))
             return None
-        envelope.revoked |= self.broker.revocations.is_noted(lease.event, envelope.task_id)
+        envelope.revoked |= self.broker.revocations.is_noted(lease.event, envelope)
         self._unacked[tag := str(next(self._tags))] = lease
         if no_ack:
             self.basic_ack(tag)

@@ -8,6 +8,8 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import Final
 
+from chronosdb.contrib.celery.continuation import is_continuation
+
 
 @dataclass(frozen=True, slots=True)
 class Diversion:
@@ -19,20 +21,29 @@ class Diversion:
     is_offline: bool
 
 
-current_diversion: Final[ContextVar[Diversion | None]] = ContextVar("diversion", default=None)
+_current: Final[ContextVar[Diversion | None]] = ContextVar("diversion", default=None)
 
 
 @contextmanager
 def diverted(diversion: Diversion) -> Iterator[None]:
     """Divert the tasks that this thread or asyncio task sends."""
-    token = current_diversion.set(diversion)
+    token = _current.set(diversion)
     try:
         yield
     finally:
-        current_diversion.reset(token)
+        _current.reset(token)
+
+
+def current_diversion() -> Diversion | None:
+    """Return where this thread's next task goes. A running task's continuation is never diverted.
+
+    A retry, for one, is sent and then raised, which rolls back the transaction around it.
+    """
+    diversion = _current.get()
+    return None if diversion is None or is_continuation() else diversion
 
 
 def is_offline() -> bool:
     """Tell whether this thread's tasks must be accepted without a node."""
-    diversion = current_diversion.get()
+    diversion = current_diversion()
     return diversion is not None and diversion.is_offline

@@ -9,6 +9,8 @@ from typing import Any, Final, Self
 
 from kombu.utils import json
 
+from chronosdb.contrib.task_identity import is_schedule
+
 _EPOCH: Final = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 #: 2001. An earlier time is simply due, and the client would take it for seconds.
@@ -76,7 +78,7 @@ class Envelope:
     @property
     def is_schedule(self) -> bool:
         """Whether the message plans a task's first run for some time."""
-        return self.due_ms is not None and not self.is_retry
+        return self.due_ms is not None and is_schedule(self.headers)
 
     @property
     def is_transient(self) -> bool:

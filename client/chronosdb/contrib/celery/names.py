@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from hashlib import sha256
 from typing import Any, Final
 from uuid import UUID
+
+from chronosdb.contrib.task_identity import digest
 
 #: The consumer group of every queue.
 GROUP: Final = "celery"
@@ -16,9 +17,7 @@ _GENERATED: Final = re.compile(rf"{_UUID}|\.pidbox\Z")
 _REPLY: Final = re.compile(rf"(?:amq\.gen-)?{_UUID}")
 #: A name that is used unchanged. "__" is reserved for the suffixes below.
 _PLAIN: Final = re.compile(r"(?!.*__)(?!\.{1,2}\Z)[A-Za-z0-9._-]{1,200}(?<!\.dlq)")
-_BAND: Final = re.compile(r"(.+)__p([0-9]{1,3})")
 _BROADCAST: Final = "__broadcast"
-_ID_BYTES: Final = 128
 
 
 class Names:
@@ -45,12 +44,6 @@ class Names:
         return f"{re.sub(r'[^A-Za-z0-9._-]', '-', name)[:200]}__{digest(name)[:12]}"
 
 
-def split_band(topic: str) -> tuple[str, int]:
-    """Return the topic of the same queue's band 0, and the band of `topic`."""
-    parts = _BAND.fullmatch(topic)
-    return (parts[1], int(parts[2])) if parts else (topic, 0)
-
-
 def is_temporary(queue: str, *, short_lived: bool, arguments: Mapping[str, Any]) -> bool:
     """Tell whether a queue belongs to one process, as those for control, events and replies do.
 
@@ -73,14 +66,3 @@ def is_uuid(value: object) -> bool:
 def uuid_of(text: str) -> str:
     """Return an id of that form which depends only on `text`."""
     return str(UUID(digest(text)[:32], version=5))
-
-
-def event_id(task_id: object) -> str:
-    """Return a task's id, or its hash if it is not a valid message id."""
-    text = str(task_id)
-    return text if text.isprintable() and 0 < len(text.encode()) <= _ID_BYTES else digest(text)
-
-
-def digest(text: str) -> str:
-    """Return the SHA-256 of any text, in hexadecimal."""
-    return sha256(text.encode(errors="surrogatepass")).hexdigest()

@@ -26,9 +26,9 @@ class Priorities:
     maximum: int = 0
 
     @property
-    def bands(self) -> list[int]:
+    def bands(self) -> set[int]:
         """All possible bands. A producer may not know the maximum, and then uses the steps."""
-        return sorted({*self.steps, *range(min(self.maximum, _BANDS_MAX) + 1)})
+        return {*self.steps, *range(min(self.maximum, _BANDS_MAX) + 1)}
 
     def band(self, priority: Any) -> int:
         """Return the band of a message's priority."""

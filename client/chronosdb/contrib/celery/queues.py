@@ -12,10 +12,11 @@ from chronosdb.client import ChronosError, Conflict, NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.names import GROUP, Names, split_band
+from chronosdb.contrib.celery.names import GROUP, Names
 from chronosdb.contrib.celery.priorities import Priorities
 from chronosdb.contrib.celery.storing import store
 from chronosdb.contrib.celery.topics import ensure_topic, has_topic, or_create
+from chronosdb.contrib.task_identity import Bands, split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -34,6 +35,7 @@ class Queues:
         self._names = names
         self._bindings = bindings
         self._default = Priorities(steps)
+        self._bands = Bands(db)
         self._declared: dict[str, Priorities] = {}
         #: The topics whose group is known to exist.
         self._created: set[str] = set()
@@ -75,7 +77,7 @@ class Queues:
         """Create all of a queue's bands, if the cluster can deny that to a producer."""
         try:
             if self._db.auth.whoami() is not None:
-                for band in self.priorities(queue).bands:
+                for band in sorted(self.priorities(queue).bands):
                     self.create(queue, band)
         except ChronosError as error:
             if error.retryable:
@@ -108,14 +110,18 @@ class Queues:
         topic = self._names.queue(queue, band)
         return self.create(queue, band) if create and topic not in self._created else topic
 
-    def put(self, queue: str, envelope: Envelope, send_id: str) -> None:
+    def put(self, queue: str, envelope: Envelope, send_id: str, *, replaces_any: bool) -> None:
         """Store a message in a queue, creating the queue if necessary."""
         topic = self.topic_for(queue, envelope, create=True)
 
         def create() -> None:
             self.create(queue, split_band(topic)[1])
 
-        or_create(partial(store, self._db, topic, envelope, send_id), create)
+        bands = self._bands.beside(topic) if envelope.is_schedule else ()
+        put = partial(
+            store, self._db, topic, envelope, send_id, bands=bands, replaces_any=replaces_any
+        )
+        or_create(put, create)
 
     def size(self, queue: str, *, exact: bool) -> int:
         """Count the messages that are due, and that no consumer has.

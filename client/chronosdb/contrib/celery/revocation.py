@@ -19,12 +19,13 @@ from typing import Final
 
 from kombu.serialization import loads
 
-from chronosdb.client import Event, InvalidArgument, NotFound, Overloaded
+from chronosdb.client import Event, InvalidArgument, NotFound, Overloaded, Seams
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.names import GROUP, event_id
+from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.runtime import new_lock
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
+from chronosdb.contrib.task_identity import event_id
 
 _WEEK_MS: Final = 7 * 24 * 3_600_000
 _SETTINGS: Final = {"retention_ms": _WEEK_MS, "dedup_window_ms": _WEEK_MS}
@@ -89,17 +90,29 @@ class Revocations:
             for name in list(islice(self._noted, max(0, len(self._noted) - _NOTES_MAX))):
                 del self._noted[name]
 
-    def is_noted(self, event: SyncDelivery, task_id: object) -> bool:
+    def is_noted(self, event: SyncDelivery, envelope: Envelope) -> bool:
         """Tell whether a task was revoked before the last `load`.
 
-        A task that was sent after its revocation counts for as long as a worker would remember it.
+        A task that was sent after its revocation counts for as long as a worker would remember it,
+        and a retry that was sent during that time counts for good.
         """
-        if not self._noted or task_id is None or not (at_ms := self._noted.get(event_id(task_id))):
+        if not self._noted or envelope.task_id is None:
             return False
-        from celery.worker.state import REVOKE_EXPIRES  # noqa: PLC0415 - producers do not load this
+        at_ms = self._noted.get(event_id(envelope.task_id), 0)
+        seen_ms = event.published_ts if envelope.is_retry else event.schedule_ts + event.lateness_ms
+        return event.published_ts <= at_ms or _is_remembered(at_ms, seen_ms)
 
-        now_ms = event.schedule_ts + event.lateness_ms
-        return event.published_ts <= at_ms or now_ms < at_ms + REVOKE_EXPIRES * 1000
+    def applied_to(self, envelope: Envelope) -> Envelope:
+        """Mark the retry of a revoked task and make it due now, if it could outlast the note."""
+        if not envelope.is_retry:
+            return envelope
+        now_ms = Seams().now_ms()
+        if (envelope.due_ms or 0) < now_ms + _WEEK_MS // 2:
+            return envelope
+        self.load()
+        if not _is_remembered(self._noted.get(event_id(envelope.task_id), 0), now_ms):
+            return envelope
+        return replace(envelope, revoked=True, headers=envelope.headers | {"eta": None})
 
     def _revoke(self, topic: str, name: str) -> Event | None:
         """Withdraw a task. If a worker has had it, return the note that those of 0.3.0 look for."""
@@ -126,3 +139,9 @@ class Revocations:
             return self._db.cancel(topic, name, queued=True).outcome.endswith("cancelled")
         except Overloaded:  # After a failover, the leader cannot tell who holds the event.
             return False
+
+
+def _is_remembered(revoked_ms: int, now_ms: int) -> bool:
+    from celery.worker.state import REVOKE_EXPIRES  # noqa: PLC0415 - producers do not load this
+
+    return now_ms < revoked_ms + REVOKE_EXPIRES * 1000

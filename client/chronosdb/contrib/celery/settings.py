@@ -35,6 +35,8 @@ class Settings:
     tls_ca: str | None
     tls_client_cert: str | None
     tls_client_key: str | None
+    #: Whether a delayed task also replaces another task that waits under its id.
+    replace_other_tasks: bool
 
     def __repr__(self) -> str:
         return f"<Settings of {self.addresses}>"
@@ -66,7 +68,9 @@ def join_urls(urls: Iterable[str]) -> tuple[str, str | None]:
     return f"chronos://{addresses}{first['rest']}", unquote(first["token"] or "") or None
 
 
-def read_settings(url: str, token: str | None, use_ssl: Any, key_prefix: str) -> Settings:
+def read_settings(
+    url: str, token: str | None, use_ssl: Any, key_prefix: str, *, replace_other_tasks: bool = False
+) -> Settings:
     """Combine a URL with `broker_password`, `broker_use_ssl` and Redis's `global_keyprefix`."""
     parts = _match(url)
     query = dict(parse_qsl(parts["query"] or "", keep_blank_values=True))
@@ -88,7 +92,15 @@ def read_settings(url: str, token: str | None, use_ssl: Any, key_prefix: str) ->
         )
     prefix = unquote(parts["prefix"] or "").strip("/")
     prefix = ".".join(filter(None, (prefix, key_prefix)))
-    return Settings(parts["addresses"], token, prefix, query.get("timeout", "10s"), tls, **files)
+    return Settings(
+        parts["addresses"],
+        token,
+        prefix,
+        query.get("timeout", "10s"),
+        tls,
+        **files,
+        replace_other_tasks=replace_other_tasks,
+    )
 
 
 def _match(url: str) -> re.Match[str]:

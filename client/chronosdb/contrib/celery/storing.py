@@ -1,12 +1,13 @@
 """Which event a message becomes.
 
 A task's event has the task's id where it can, so that users and revocations find it. But Celery reuses
-an id for retries, and applications reuse ids too. Only a new schedule of the same task replaces a
-waiting one. Any other task leaves it the id, and takes another.
+an id for retries, and applications reuse ids too. `task_identity` says which waiting task a new one
+replaces. Any other task leaves it the id, and takes another.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Final
@@ -14,43 +15,78 @@ from typing import Any, Final
 from chronosdb.client import Conflict, PublishResult, StoredEvent
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.names import event_id, is_uuid
+from chronosdb.contrib.celery.names import is_uuid
+from chronosdb.contrib.task_identity import REPLACES_ANY, Identity, look_up
 
 #: How often a send competes with others for an id.
 _TRIES: Final = 3
 
 
-def store(db: SyncClient, topic: str, envelope: Envelope, send_id: str) -> None:
-    """Publish a message, once however often this is called with the same `send_id`."""
-    publish = partial(db.publish, topic, **_content(envelope, send_id))
+def store(
+    db: SyncClient,
+    topic: str,
+    envelope: Envelope,
+    send_id: str,
+    *,
+    bands: Sequence[str] = (),
+    replaces_any: bool = False,
+) -> None:
+    """Publish a message, once however often this is called with the same `send_id`.
+
+    It replaces the schedules that it must in the topics `bands`.
+    """
     if envelope.task_id is None:
-        publish(message_id=send_id)
+        db.publish(topic, message_id=send_id, **_content(envelope, send_id))
         return
-    name = event_id(envelope.task_id)
-    if not envelope.is_retry:
-        with suppress(Conflict):
-            publish(message_id=name)
-            return
-    names = [name]
-    if envelope.is_schedule:
-        second = db.get(topic, _second_id(envelope))
-        is_used = second is not None and second.state == "pending"
-        names = [_second_id(envelope)] if is_used else [name, _second_id(envelope)]
-    # An earlier attempt of this send may have found the ids taken.
-    if db.get(topic, send_id) is None and not any(
-        _take_id(db, topic, one, envelope, send_id) for one in names
-    ):
-        publish(message_id=send_id)
+    identity = _identity(envelope, replaces_any=replaces_any)
+    # Looking first keeps two concurrent sends from cancelling each other.
+    rivals = identity.rivals(bands, partial(_pending, db))
+    has_second = (topic, identity.second_id) in rivals
+    name = _store_task(db, topic, envelope, send_id, identity, has_second=has_second)
+    rivals.pop((topic, name), None)
+    # A repeated send may have been replaced since its first attempt.
+    if rivals and (own := db.get(topic, name)) is not None and own.state != "cancelled":
+        for place, sender in rivals.items():
+            _cancel(db, *place, sender)
 
 
-def blind_event(envelope: Envelope, send_id: str) -> dict[str, Any]:
+def blind_event(envelope: Envelope, send_id: str, *, replaces_any: bool) -> dict[str, Any]:
     """Return the arguments of a publish that cannot look at the topic first."""
     content = _content(envelope, send_id)
+    if replaces_any:
+        content["meta"][REPLACES_ANY] = True
     if is_uuid(envelope.task_id) and not (envelope.is_retry or envelope.headers.get("parent_id")):
         return {**content, "message_id": envelope.task_id}
     if envelope.is_schedule:
-        return {**content, "message_id": _second_id(envelope), "replace": True}
+        identity = _identity(envelope, replaces_any=replaces_any)
+        return {**content, "message_id": identity.second_id, "replace": True}
     return {**content, "message_id": send_id}
+
+
+def _store_task(
+    db: SyncClient,
+    topic: str,
+    envelope: Envelope,
+    send_id: str,
+    identity: Identity,
+    *,
+    has_second: bool,
+) -> str:
+    """Publish a task, and return its event's id. `has_second` tells that a rival has the second id."""
+    content = _content(envelope, send_id)
+    if not (envelope.is_retry or has_second):
+        with suppress(Conflict):
+            return db.publish(topic, message_id=identity.first_id, **content).message_id
+    names = [] if has_second else [identity.first_id]
+    if envelope.is_schedule:
+        names.append(identity.second_id)
+    # An earlier attempt of this send may have found the ids taken.
+    if db.get(topic, send_id) is None:
+        for name in names:
+            if _take_id(db, topic, name, content, identity if envelope.is_schedule else None):
+                return name
+        db.publish(topic, message_id=send_id, **content)
+    return send_id
 
 
 def _content(envelope: Envelope, send_id: str) -> dict[str, Any]:
@@ -61,25 +97,50 @@ def _content(envelope: Envelope, send_id: str) -> dict[str, Any]:
     return {"payload": envelope.encode(), "meta": meta, "at": envelope.due_ms}
 
 
-def _second_id(envelope: Envelope) -> str:
-    return event_id(f"{envelope.task_id}/{envelope.headers['task']}")
+def _identity(envelope: Envelope, *, replaces_any: bool) -> Identity:
+    return Identity(envelope.task_id, None if replaces_any else str(envelope.headers["task"]))
 
 
-def _take_id(db: SyncClient, topic: str, name: str, envelope: Envelope, send_id: str) -> bool:
+def _pending(db: SyncClient, topic: str, name: str) -> StoredEvent | None:
+    event = look_up(db, topic, name)
+    return event if event is not None and event.state == "pending" else None
+
+
+def _cancel(db: SyncClient, topic: str, name: str, send_id: object) -> None:
+    """Cancel the event of one send. If a concurrent send has just replaced it, put that one back."""
+    db.cancel(topic, name)
+    hit = db.get(topic, name)
+    if hit is not None and hit.state == "cancelled" and hit.meta.get("send_id") != send_id:
+        content = {"payload": hit.payload, "meta": hit.meta, "at": hit.schedule_ts}
+        _replace(db, topic, hit, content)
+
+
+def _replace(
+    db: SyncClient, topic: str, earlier: StoredEvent, content: dict[str, Any]
+) -> PublishResult:
+    """Replace an event. Of the senders that saw it, only the first does, and all get its result."""
+    key = f"after {earlier.offset}"
+    return db.publish(
+        topic, message_id=earlier.message_id, replace=True, idempotency_key=key, **content
+    )
+
+
+def _take_id(
+    db: SyncClient, topic: str, name: str, content: dict[str, Any], schedule: Identity | None
+) -> bool:
     """Store a task under an id. Return False if a task that must stay is waiting under it."""
-    publish = partial(db.publish, topic, message_id=name, **_content(envelope, send_id))
+    send_id = content["meta"]["send_id"]
     for _ in range(_TRIES):
         earlier = db.get(topic, name)
         with suppress(Conflict):
             if earlier is None:
-                publish()
+                db.publish(topic, message_id=name, **content)
                 return True
             if earlier.meta.get("send_id") == send_id:
                 return True
-            if earlier.state == "pending" and not _reschedules(envelope, earlier):
+            if earlier.state == "pending" and not (schedule and schedule.replaces(earlier)):
                 return False
-            # Of the senders that saw this event, only the first replaces it. All get its result.
-            result = publish(replace=True, idempotency_key=f"after {earlier.offset}")
+            result = _replace(db, topic, earlier, content)
             if _sender(db, topic, result) == send_id:
                 return True
     return False
@@ -92,12 +153,3 @@ def _sender(db: SyncClient, topic: str, result: PublishResult) -> object:
         return stored.meta.get("send_id")
     found = db.replay(topic, partition=result.partition, start=result.offset, end=result.offset + 1)
     return next((event.meta.get("send_id") for event in list(found)), None)
-
-
-def _reschedules(envelope: Envelope, earlier: StoredEvent) -> bool:
-    try:
-        waiting = Envelope.decode(earlier.payload)
-    except ValueError:
-        return False
-    is_same_task = waiting.headers.get("task") == envelope.headers["task"]
-    return is_same_task and envelope.is_schedule and waiting.is_schedule

@@ -48,10 +48,14 @@ class Transport(base.Transport):
         # Celery hides `password` but shows `hostname`, and the client itself tries each node.
         client.hostname, token = join_urls([client.hostname or "", *client.alt])
         client.password, client.alt, client.cycle = token or client.password, [], None
-        options = client.transport_options
+        self._options = options = client.transport_options
         self._token = client.password
         self._settings = read_settings(
-            client.hostname, self._token, client.ssl, options.get("global_keyprefix") or ""
+            client.hostname,
+            self._token,
+            client.ssl,
+            options.get("global_keyprefix") or "",
+            replace_other_tasks=bool(options.get("replace_other_tasks")),
         )
         self._steps = check_steps(options.get("priority_steps", STEPS))
         self.creates_priorities = bool(options.get("create_priorities", True))
@@ -85,7 +89,7 @@ class Transport(base.Transport):
     def establish_connection(self) -> Transport:
         """Check that a node answers."""
         if not is_offline():
-            self.broker().check(is_patient=_asks_for_patience(self.client.transport_options))
+            self.broker().check(is_patient=_asks_for_patience(self._options))
         return self
 
     def close_connection(self, connection: object) -> None:  # noqa: ARG002 - it is `self`

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
 from chronosdb.client import AuthError, Conflict, Event, InvalidArgument, NotFound
 from chronosdb.client.sync import SyncClient
@@ -14,6 +14,11 @@ _HEADER: Final = "chronosdb.outbox.create"
 def creation_header(group: str, retention_ms: int) -> dict[str, str]:
     """Return the header that asks for a topic with a shared group. The relay removes it."""
     return {_HEADER: f"{group} {retention_ms}"}
+
+
+def asks_for_group(event: Event, group: str) -> bool:
+    """Tell whether an event has the header, for this group."""
+    return str(event.meta.get(_HEADER)).startswith(f"{group} ")
 
 
 def create_topic(db: SyncClient, topic: str, event: Event) -> bool:
@@ -35,6 +40,9 @@ def without_header(event: Event) -> Event:
     """Return an event as it is published."""
     if _HEADER not in event.meta:
         return event
-    fields = {name: getattr(event, name) for name in event.__struct_fields__}
-    fields["meta"] = {name: one for name, one in event.meta.items() if name != _HEADER}
-    return Event(**fields)
+    return changed(event, meta={name: one for name, one in event.meta.items() if name != _HEADER})
+
+
+def changed(event: Event, **changes: Any) -> Event:
+    """Return a copy of an event with other values for some fields."""
+    return Event(**{name: getattr(event, name) for name in event.__struct_fields__} | changes)

@@ -25,6 +25,7 @@ from chronosdb.client import (
     Transaction,
 )
 from chronosdb.client.sync import SyncClient
+from chronosdb.contrib.outbox.celery_tasks import CeleryTasks
 from chronosdb.contrib.outbox.creation import create_topic, without_header
 from chronosdb.contrib.outbox.ordering import order
 from chronosdb.contrib.outbox.table import Row, Table
@@ -64,6 +65,7 @@ class Relay:
         self._held_until_ms: dict[str, int] = {}
         #: The topics that rows have asked for, and that exist.
         self._created: set[str] = set()
+        self._tasks = CeleryTasks(db)
         self._now_ms = Seams().now_ms
         self._open_table = open_table
         self._prepare = prepare
@@ -172,13 +174,16 @@ class Relay:
 
     def _commit(self, db: SyncClient, batch: str, rows: Sequence[Row]) -> None:
         asked = set()
+        self._tasks.begin()
         with db.transaction(id=batch) as tx:
             for row in rows:
                 event = row.event()
                 is_known = row.topic in self._created or row.topic in asked
                 if not is_known and create_topic(self._db, row.topic, event):
                     asked.add(row.topic)
-                _add(tx, row, without_header(event))
+                if not self._tasks.add(tx, row.topic, event):
+                    _add(tx, row, without_header(event))
+        self._tasks.committed()
         self._created |= asked
 
     def _wait(self, seconds: float) -> bool:

@@ -1,0 +1,78 @@
+"""The rows of `through_outbox`, whose writer could not see which event ids are in use."""
+
+from __future__ import annotations
+
+import json
+from itertools import islice
+from typing import Final
+
+from chronosdb.client import Event, StoredEvent, Transaction
+from chronosdb.client.sync import SyncClient
+from chronosdb.contrib.outbox.creation import asks_for_group, changed, without_header
+from chronosdb.contrib.task_identity import (
+    REPLACES_ANY,
+    Bands,
+    Identity,
+    is_schedule,
+    look_up,
+    task_headers,
+)
+
+#: Ten full batches.
+_RECENT_MAX: Final = 10_000
+
+
+class CeleryTasks:
+    """Adds tasks to a relay's transactions, by the rule of `task_identity`."""
+
+    def __init__(self, db: SyncClient) -> None:
+        self._db = db
+        self._bands = Bands(db)
+        #: By topic and event id, outlines of the tasks that may not have reached their topics yet:
+        #: those of the open transaction, and of the last committed ones.
+        self._open: dict[tuple[str, str], Event] = {}
+        self._recent: dict[tuple[str, str], Event] = {}
+
+    def begin(self) -> None:
+        """Start a transaction, and forget one that has failed."""
+        self._open = {}
+
+    def committed(self) -> None:
+        """Record that the transaction has taken effect."""
+        self._recent |= self._open
+        for place in list(islice(self._recent, max(0, len(self._recent) - _RECENT_MAX))):
+            del self._recent[place]
+
+    def add(self, tx: Transaction, topic: str, event: Event) -> bool:
+        """Publish an event if it is a task, and return whether it is."""
+        is_task = asks_for_group(event, "celery") and "send_id" in event.meta
+        if not (is_task and (headers := task_headers(event.payload))):
+            return False
+        task = None if event.meta.get(REPLACES_ANY) else str(headers["task"])
+        identity = Identity(headers["id"], task)
+        name = str(event.message_id)
+        if is_schedule(headers):
+            rivals = identity.rivals(self._bands.beside(topic), self._waiting)
+            if (topic, identity.first_id) in rivals:
+                name = identity.first_id
+            elif name == identity.first_id and self._find(topic, name):
+                name = identity.second_id
+            for place in sorted(rivals.keys() - {(topic, name)}):
+                tx.cancel(*place)
+            replace = name == identity.second_id or (topic, name) in rivals
+        else:
+            if name == identity.first_id and self._find(topic, name):
+                name = str(event.meta["send_id"])
+            replace = False
+        tx.publish_many(topic, [changed(without_header(event), message_id=name)], replace=replace)
+        outline = {key: headers.get(key) for key in ("task", "id", "eta", "retries")}
+        self._open[topic, name] = Event(payload=json.dumps({"headers": outline}).encode())
+        return True
+
+    def _find(self, topic: str, name: str) -> Event | StoredEvent | None:
+        place = topic, name
+        return self._open.get(place) or look_up(self._db, *place) or self._recent.get(place)
+
+    def _waiting(self, topic: str, name: str) -> Event | StoredEvent | None:
+        found = self._find(topic, name)
+        return None if isinstance(found, StoredEvent) and found.state != "pending" else found

@@ -1,0 +1,113 @@
+"""Which task replaces which, and what becomes of a task's own continuation."""
+
+import sqlite3
+import time
+from contextlib import ExitStack, closing, nullcontext
+from random import Random
+from uuid import UUID
+
+import pytest
+from celery import Celery
+
+from chronosdb.client.sync import connect
+from chronosdb.contrib.celery import through_outbox
+from chronosdb.contrib.outbox.dsn import open_table
+from chronosdb.contrib.outbox.relay import Relay
+from tests.contrib.celery_support import Site, close_clients, until
+from tests.contrib.conftest import running_node
+from tests.process.harness import free_port
+from tests.support.soak import soak_after
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def db(server):
+    with connect(server) as client:
+        yield client
+    close_clients()
+
+
+@pytest.mark.parametrize("seed", soak_after(4, range(60)))
+def test_one_rule_holds_for_direct_sends_the_outbox_and_priorities(
+    server, db, name, tmp_path, seed
+):
+    rng, expected = Random(seed), {}
+    replaces_any = seed % 4 == 3
+    topics = [f"{name}.celery", f"{name}.celery__p3"]
+    for topic in topics:
+        db.create_topic(topic)
+
+    def send(number):
+        task = rng.choice(["remind", "close"])
+        task_id = rng.choice(["order-7", str(UUID(int=7))])
+        retries = int(rng.random() < 0.15)
+        options = {"retries": retries, "priority": rng.choice([0, 3]), "countdown": 3600}
+        app.send_task(task, task_id=task_id, headers={"number": number}, **options)
+        expected[number if retries else (task_id, replaces_any or task)] = number
+
+    def waiting():
+        return sorted(one.json()["headers"]["number"] for t in topics for one in db.pending(t))
+
+    with (
+        Celery(broker=f"chronos://{server}/{name}", set_as_current=False) as app,
+        closing(sqlite3.connect(tmp_path / "db")) as sql,
+        open_table(f"sqlite:///{tmp_path}/db") as table,
+    ):
+        app.conf.broker_transport_options = {"replace_other_tasks": replaces_any}
+        table.create()
+        relay = Relay(db, None)
+        for turn in range(10):
+            with sql, through_outbox(sql) if rng.random() < 0.5 else nullcontext():
+                for place in range(rng.randint(1, 4)):
+                    send(10 * turn + place)
+            while relay.step(table):
+                pass
+            until(lambda: waiting() == sorted(expected.values()), timeout_s=10)
+
+
+@pytest.mark.usefixtures("db")
+def test_a_continuation_bypasses_the_outbox(server, name, tmp_path):
+    site = Site(f"chronos://{server}/{name}", tmp_path)
+    tasks, ways = site.app.tasks, ["retry", "task", "chain", "group"]
+    with site.worker("solo"):
+        for way in ways:
+            site.send("transactional", way)
+        site.send("enclosed", link=tasks["record"].si("callback"))
+        (tasks["enclosed"].si() | tasks["record"].si("step")).delay()
+        until(lambda: len(site.labels()) >= 6)
+    assert sorted(site.labels()) == sorted([*ways, "callback", "step"])
+
+
+@pytest.mark.usefixtures("db")
+def test_a_retry_that_is_the_first_send_of_its_process_outlasts_an_outage(tmp_path):
+    listen = "--listen", f"127.0.0.1:{free_port()}"
+    site = Site(f"chronos://{listen[1]}?timeout=1s", tmp_path)
+    with ExitStack() as stack:
+        with running_node(tmp_path / "data", *listen):
+            stack.enter_context(site.worker("prefork", "-c", "1"))
+            site.send("gated", 0)
+            until(site.labels)
+        (tmp_path / "go").touch()
+        time.sleep(4)  # Longer than the timeout and Celery's own retries.
+        with running_node(tmp_path / "data", *listen):
+            until(lambda: "attempt 2" in site.labels())
+
+
+@pytest.mark.usefixtures("db")
+@pytest.mark.parametrize("countdown", soak_after(1, [30 * 86_400, 7]))
+def test_the_retry_of_a_revoked_task_stays_revoked(server, name, tmp_path, monkeypatch, countdown):
+    monkeypatch.setenv("CELERY_WORKER_REVOKE_EXPIRES", "5")
+    site = Site(f"chronos://{server}/{name}", tmp_path)
+    log = tmp_path / "log"
+    with site.worker("solo") as worker:
+        task = site.send("gated", countdown)
+        until(site.labels)
+        task.revoke()
+        (tmp_path / "go").touch()
+        until(lambda: "Retry in" in log.read_text())
+        worker.terminate()
+        worker.wait()
+    with site.worker("solo"):
+        until(lambda: "Discarding revoked task" in log.read_text())
+    assert site.labels() == ["attempt 1"]
