@@ -10,7 +10,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast soak check format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load upgrade-test mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast soak check format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load upgrade-test compat lowest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -89,6 +89,12 @@ cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: mak
 
 upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade
+
+compat: $(READY) ## run the released versions' own tests against this one (about 15 minutes)
+	$(BIN)/python -m tests.compat
+
+lowest: $(READY) ## run each extra's tests on the lowest versions that it allows
+	$(BIN)/python -m tests.compat.lowest
 
 lock: $(READY) ## regenerate requirements.lock from pyproject.toml
 	$(BIN)/pip install --quiet uv
