@@ -8,9 +8,8 @@ from msgspec.structs import replace
 
 from chronosdb.node.schedules.schedule import Plan
 from chronosdb.raft import ScheduleInfo
-from chronosdb.sched import RecurrenceError
-from chronosdb.sched.cron_spellings import standard_cron
 from chronosdb.wire import messages as m
+from chronosdb.wire.cron_spellings import standard_cron
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.schedules import AUTO
 
@@ -54,16 +53,23 @@ def complete_timetable(given: m.Timetable, stored: m.Timetable | None = None) ->
     )
 
 
+def keeps_times(timetable: m.Timetable, replaced: ScheduleInfo | None) -> bool:
+    """Tell whether a completed timetable is that of the schedule that it replaces."""
+    if replaced is not None:
+        with suppress(InvalidArgument):
+            stored = Plan(replaced)
+            before = stored.spec.timetable
+            return timetable in (before, replace(before, start_ms=stored.rule.start_ms))
+    return False
+
+
 def _rule(timetable: m.Timetable) -> tuple[str | None, int | None, str]:
     return timetable.cron, timetable.every_ms, timetable.tz
 
 
 def _checked(timetable: m.Timetable) -> m.Timetable:
     if timetable.cron is not None:
-        try:
-            return replace(timetable, cron=standard_cron(timetable.cron))
-        except RecurrenceError as error:
-            raise InvalidArgument(str(error)) from None
+        return replace(timetable, cron=standard_cron(timetable.cron))
     return timetable
 
 

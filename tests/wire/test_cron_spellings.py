@@ -2,9 +2,9 @@
 
 import pytest
 
-from chronosdb.sched import RecurrenceError
 from chronosdb.sched.cron import CronPattern
-from chronosdb.sched.cron_spellings import standard_cron
+from chronosdb.wire.cron_spellings import standard_cron
+from chronosdb.wire.errors import InvalidArgument
 
 
 @pytest.mark.parametrize(
@@ -43,5 +43,5 @@ def test_a_dialect_is_translated(given, standard):
     ],
 )
 def test_a_misleading_expression_is_refused(given, advice):
-    with pytest.raises(RecurrenceError, match=advice):
+    with pytest.raises(InvalidArgument, match=advice):
         standard_cron(given)

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from chronosdb.sched.errors import RecurrenceError
+from chronosdb.wire.errors import InvalidArgument
 
 _ALIASES: Final = {
     "@yearly": "0 0 1 1 *",
@@ -65,18 +65,18 @@ def standard_cron(expression: str) -> str:
     An expression that needs no translation is returned unchanged, even if it is invalid.
 
     Raises:
-        RecurrenceError: the expression is ambiguous, or would not run when it appears to.
+        InvalidArgument: the expression is ambiguous, or would not run when it appears to.
     """
     text = expression.strip().removeprefix("cron(").removesuffix(")")
     if text.startswith("@"):
         return _expand_alias(text)
     if text.upper().startswith(("TZ=", "CRON_TZ=")):
-        raise RecurrenceError("pass the time zone as --tz or tz=, not in the cron expression")
+        raise InvalidArgument("pass the time zone as --tz or tz=, not in the cron expression")
     parts = _without_year(text.split())
     if len(parts) not in (5, 6):
         return expression
     if parts[-3] == "?" and re.search(r"(^|[,-])[0-9]", parts[-1]):
-        raise RecurrenceError(
+        raise InvalidArgument(
             f"the weekday {parts[-1]!r} is ambiguous: 1 is Sunday in Quartz and EventBridge, but"
             " Monday in cron and Spring; use names such as MON-FRI"
         )
@@ -89,7 +89,7 @@ def standard_cron(expression: str) -> str:
 
 def _expand_alias(text: str) -> str:
     if text.lower() not in _ALIASES:
-        raise RecurrenceError(
+        raise InvalidArgument(
             f"{text!r} is not a supported cron alias: use one of {', '.join(_ALIASES)}, or pass an"
             " interval as --every or every="
         )
@@ -101,7 +101,7 @@ def _without_year(parts: list[str]) -> list[str]:
     if len(parts) != 7 and not (len(parts) == 6 and "?" in (parts[2], parts[4])):
         return parts
     if parts[-1] != "*":
-        raise RecurrenceError(
+        raise InvalidArgument(
             f"the cron expression ends in {parts[-1]!r}, but years and commands are not supported:"
             " remove it, and give the schedule a start and an end to limit its years"
         )
@@ -121,7 +121,7 @@ def _standard_term(term: str, field: _Field) -> str:
         return term
     if step > len(field.values):
         advice = f"use an interval, --every {step}{field.unit}" if field.unit else "list the months"
-        raise RecurrenceError(
+        raise InvalidArgument(
             f"{term!r} would not run every {step} {field.name}s, because a cron step starts over"
             f" after {len(field.values)}: {advice}"
         )
