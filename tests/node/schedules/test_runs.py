@@ -134,3 +134,15 @@ async def test_runs_do_not_overlap_through_a_failover(clock: MockClock) -> None:
                     assert await events.receive(5) is None
                 for _ in range(4):
                     await (await events.receive(3)).ack()
+
+
+@pytest.mark.parametrize("rule", [{"every": 10}, {"cron": "*/10 * * * * *"}])
+async def test_a_schedule_that_has_ended_can_be_put_again_and_edited(db, rule) -> None:
+    rule = rule | {"end": "2030-01-01T00:00:25Z"}
+    first = await db.schedules.put("s", "t", b"", **rule)
+    await trio.sleep(60)
+    assert (await db.schedules.put("s", "t", b"", **rule)).generation == first.generation
+    for _ in range(2):
+        assert (await db.schedules.put("s", "t", b"edited", **rule)).next_ts is None
+    with pytest.raises(InvalidArgument, match="end is"):
+        await db.schedules.put("new", "t", b"", **rule)

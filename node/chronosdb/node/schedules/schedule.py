@@ -60,7 +60,10 @@ class Plan:
     @cached_property
     def rule(self) -> Recurrence:
         """The recurrence rule."""
-        return rule_of(self.spec.timetable, self.info.put_ms)
+        timetable, put_ms = self.spec.timetable, self.info.put_ms
+        if timetable.end_ms is not None:  # It may have been edited after its end.
+            put_ms = min(put_ms, timetable.end_ms - (timetable.every_ms or 0))
+        return rule_of(timetable, put_ms)
 
     def first_after(self, after_ms: int) -> int | None:
         """Return the first occurrence after a time. Schedules with one cron rule share the search."""

@@ -18,7 +18,7 @@ from chronosdb.node.partition.writing.changes import Change
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ChangeScheduleAs, ScheduleCaller
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.node.schedules.defaults import complete_spec, complete_timetable
+from chronosdb.node.schedules.defaults import complete_spec, complete_timetable, keeps_times
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.schedule import (
     LEAD_MS,
@@ -231,7 +231,12 @@ class Schedules:
         )
 
     async def _check_occurs(self, name: str, spec: m.ScheduleSpec) -> None:
-        """Raise InvalidArgument if the schedule has no future occurrence."""
+        """Raise InvalidArgument if a new timetable has no future occurrence.
+
+        A stored one may have ended: applications put their schedules at every start.
+        """
+        if keeps_times(spec.timetable, self._metadata.view.schedules.get(name)):
+            return
         now_ms = self._env.clock.now_ms()
         if self._occurring.get(spec.timetable, 0) > now_ms:
             return
