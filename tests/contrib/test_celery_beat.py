@@ -4,15 +4,19 @@ from __future__ import annotations
 
 import datetime as dt
 from contextlib import ExitStack
+from hashlib import sha256
 from itertools import pairwise
+from unittest.mock import Mock, patch
 
 import pytest
 from celery import Celery
 from celery.exceptions import ImproperlyConfigured
 from celery.schedules import BaseSchedule, crontab, schedule
 
+from chronosdb.client import InvalidArgument, Timeout
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery import Scheduler
+from chronosdb.contrib.celery.beat_store import CLAIM_MS
 from chronosdb.contrib.celery.names import uuid_of
 from chronosdb.contrib.celery.occurrences import following, upcoming
 from tests.contrib.celery_support import Site, close_clients, until
@@ -85,7 +89,70 @@ def test_schedulers_that_started_at_different_times_send_each_occurrence_once(
         first.run_at(start_ms + hour * HOUR_MS)
         second.run_at(start_ms + hour * HOUR_MS + 900)
     assert sent(db, name, [start_ms + HOUR_MS, start_ms + 2 * HOUR_MS])
-    assert len(list(db.replay(f"{name}.celery__beat"))) == 3
+
+
+def test_a_process_of_0_4_0_shares_its_occurrences(db, name, beats, start_ms):
+    def send_as_released(due_ms):
+        occurrence = f"{name}.celery__beat/e/{due_ms}"
+        with db.transaction(id=f"beat-{sha256(occurrence.encode()).hexdigest()}") as tx:
+            tx.publish(f"{name}.celery", b"", message_id=uuid_of(occurrence))
+            tx.publish(topic, str(due_ms), message_id="e", after="400d", replace=True)
+        return not tx.duplicate
+
+    db.create_topic(topic := f"{name}.celery__beat")
+    db.create_topic(f"{name}.celery")
+    hours_ms = [start_ms + hour * HOUR_MS for hour in range(4)]
+    assert send_as_released(hours_ms[0])
+    beat = beats(hours_ms[1] + 600_000)
+    assert send_as_released(hours_ms[2])
+    beat.run_at(hours_ms[2])
+    beat.run_at(hours_ms[3])
+    assert not send_as_released(hours_ms[3])
+    assert sent(db, name, hours_ms)
+    assert db.get(topic, "e").payload == b"%d" % hours_ms[3]
+
+
+def test_a_claim_holds_for_a_time_and_its_takeover_sends_once(db, name, beats, start_ms):
+    slow, other = beats(start_ms + 5), beats(start_ms + 5)
+    due_ms, calls = start_ms + HOUR_MS, []
+
+    def stall(entry, **options):
+        for late_ms in (CLAIM_MS - 1, CLAIM_MS):
+            other.run_at(due_ms + late_ms)
+            calls.append(other.apply_async.call_count)
+        entry.options["task_id"] = "late"
+        Beat.apply_async(slow, entry, **options)
+
+    slow.apply_async = stall
+    other.apply_async = Mock(wraps=other.apply_async)
+    slow.run_at(due_ms)
+    assert calls == [0, 1]
+    assert sent(db, name, [due_ms])
+
+
+def test_an_outage_before_the_commit_does_not_repeat_apply_async(db, name, beats, start_ms):
+    beat = beats(start_ms + 5)
+    with patch.object(beat, "apply_async", wraps=beat.apply_async) as apply_async:
+        with patch.object(beat._broker.db, "transaction", side_effect=Timeout("no node")):
+            beat.run_at(start_ms + HOUR_MS)
+        beat.run_at(start_ms + HOUR_MS + 1000)
+    assert apply_async.call_count == 1
+    assert sent(db, name, [start_ms + HOUR_MS])
+
+
+def test_deleted_topics_are_created_again(db, name, beats, start_ms):
+    beat = beats(start_ms + 5)
+    for hour, topic in enumerate(["celery__beat", "celery"], 1):
+        beat.run_at(start_ms + hour * HOUR_MS)
+        db.delete_topic(f"{name}.{topic}")
+    beat.run_at(start_ms + 3 * HOUR_MS)
+    assert sent(db, name, [start_ms + 3 * HOUR_MS])
+
+
+def test_an_error_that_no_retry_cures_ends_beat(server):
+    app = Celery(broker=f"chronos://{server}?timeout=soon", set_as_current=False)
+    with pytest.raises(InvalidArgument, match="timeout"):
+        Scheduler(app).tick()
 
 
 def test_only_the_last_occurrence_is_made_up_after_all_were_down(db, name, beats, start_ms):
@@ -159,7 +226,8 @@ def test_three_processes_that_are_killed_in_turn_send_100_occurrences_once(
             processes[turn].kill()
             if turn < 3:
                 processes.append(stack.enter_context(site.command("beat")))
-    first_ms, *times_ms = (int(one.payload) for one in db.replay(f"{name}.celery__beat"))
+    markers = (one for one in db.replay(f"{name}.celery__beat") if one.message_id == "e")
+    first_ms, *times_ms = (int(one.payload) for one in markers)
     events = list(db.replay(topic))[:100]
     assert len(events) == 100
     assert 0 < times_ms[0] - first_ms <= 100

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import datetime as dt
+import math
 from typing import Any, Final
 
 from celery import schedules
@@ -14,6 +15,23 @@ _DAY_MS: Final = 86_400_000
 _REPEATED_MS: Final = 180 * _MINUTE_MS
 #: Occurrences up to this late are all sent. Of older ones, only the last is, as in Celery's own beat.
 LATE_MS: Final = 60_000
+
+
+def has_own_rule(schedule: Any) -> bool:
+    """Tell whether a schedule has an `is_due` other than Celery's, which follow their estimates."""
+    is_due = getattr(schedule, "is_due", None)
+    return is_due is not None and getattr(is_due, "__module__", "") != schedules.__name__
+
+
+def ask(schedule: Any, last_ms: int, zone: dt.tzinfo) -> tuple[bool, int | None]:
+    """Return whether a schedule is due now, and the ms until it wants to be asked again, if it says."""
+    last = (_EPOCH + last_ms * _MILLISECOND).astimezone(zone)
+    # After a run in the second pass of a repeated hour, Celery's crontab can stay due without end.
+    while last.fold and isinstance(schedule, schedules.crontab):
+        last = (last.astimezone(dt.UTC) - dt.timedelta(minutes=1)).astimezone(zone)
+    is_due, wait_s = schedule.is_due(last)
+    has_wait = isinstance(wait_s, int | float) and math.isfinite(wait_s)
+    return bool(is_due), max(1, math.ceil(wait_s * 1000)) if has_wait else None
 
 
 def following(schedule: Any, after_ms: int) -> int:

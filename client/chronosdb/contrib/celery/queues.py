@@ -37,8 +37,8 @@ class Queues:
         self._default = Priorities(steps)
         self._bands = Bands(db)
         self._declared: dict[str, Priorities] = {}
-        #: The topics whose group is known to exist.
-        self._created: set[str] = set()
+        #: The topics whose group is known to exist, each with its queue and band.
+        self._created: dict[str, tuple[str, int]] = {}
         #: The topics of the bands above 0 at the last `refresh`. It is replaced when they change.
         self.bands: frozenset[str] = frozenset()
 
@@ -56,9 +56,10 @@ class Queues:
         if bands != self.bands:
             self.bands = bands
 
-    def forget_created(self) -> None:
-        """Check again that each topic exists, at its next use."""
-        self._created.clear()
+    def recreate(self) -> None:
+        """Create again those of this process's topics that somebody has deleted."""
+        for queue, band in list(self._created.values()):
+            self.create(queue, band)
 
     def create(self, queue: str, band: int) -> str:
         """Create a band's topic and group unless they exist, and return the topic's name."""
@@ -70,7 +71,7 @@ class Queues:
             self._db.create_group(topic, GROUP, mode="shared")
             if band:
                 self._bindings.announce(topic)
-        self._created.add(topic)
+        self._created[topic] = queue, band
         return topic
 
     def create_for_producers(self, queue: str) -> None:
