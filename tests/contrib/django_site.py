@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import json
+from importlib import import_module
 from pathlib import Path
+from types import ModuleType
 
 import django
+from django import conf
 
 #: Django's own framework if it has one, as users would choose.
 FRAMEWORK = "django.tasks" if django.VERSION >= (6,) else "django_tasks"
@@ -44,3 +47,13 @@ def write_site(directory: Path, settings: dict[str, object]) -> None:
         f"import json, sys\nsys.path.append({root!r})\n"
         f"globals().update(json.loads({json.dumps(settings)!r}))\n"
     )
+
+
+def set_up_django() -> ModuleType:
+    """Set Django up in this process, and return the module with the tasks."""
+    if not conf.settings.configured:
+        conf.settings.configure(
+            **settings_of(backend("127.0.0.1:1", "unused"), {}), LOGGING_CONFIG=None
+        )
+        django.setup()
+    return import_module("tests.contrib.django_jobs")

@@ -9,7 +9,6 @@ from contextlib import contextmanager, suppress
 from importlib import import_module
 from itertools import pairwise
 
-import django
 import pytest
 import trio
 from django.conf import settings
@@ -21,7 +20,7 @@ from django.utils import timezone
 
 from chronosdb.client import ConnectionLost, sync
 from tests.contrib.conftest import running_node
-from tests.contrib.django_site import FRAMEWORK, backend, settings_of, write_site
+from tests.contrib.django_site import FRAMEWORK, backend, set_up_django, settings_of, write_site
 from tests.process.harness import NodeProcess, free_port
 from tests.process.programs import Program
 from tests.support.soak import soak
@@ -31,11 +30,7 @@ pytestmark = pytest.mark.slow
 
 @pytest.fixture(scope="module")
 def jobs():
-    """Set Django up in this process, and return the module with the tasks."""
-    if not settings.configured:
-        settings.configure(**settings_of(backend("127.0.0.1:1", "unused"), {}), LOGGING_CONFIG=None)
-        django.setup()
-    return import_module("tests.contrib.django_jobs")
+    return set_up_django()
 
 
 class Site:
@@ -402,11 +397,58 @@ def test_a_task_is_retried_with_backoff_up_to_max_attempts(jobs, bare):
         assert worker.output.count(f"signal finished {failed.id}") == 1
 
 
+@pytest.mark.parametrize("how", ["object", soak("large")])
+def test_a_value_that_cannot_be_stored_does_not_repeat_its_task(jobs, bare, how):
+    with bare.configured(max_attempts=3, backoff=0) as site, site.worker() as worker:
+        result = finished(jobs.misbehave.enqueue(how))
+        assert (result.status, result.attempts) == ("FAILED", 1)
+        until(lambda: f"signal finished {result.id} FAILED" in worker.output)
+
+
+@pytest.mark.parametrize(
+    ("backoff", "error"), [(7200, "KeyError"), (60, "TaskAbandoned")], ids=["too late", "no worker"]
+)
+def test_a_task_whose_retry_expires_is_reported_finished(
+    bare, chronos_node, capsys, backoff, error
+):
+    entry = {"task": "tests.contrib.django_jobs.flaky", "args": [1], "every": "9d"}
+    schedules = {"s": entry | {"expires_after": "1h"}}
+    bare.server = chronos_node.address
+    with bare.configured(schedules=schedules, max_attempts=2, backoff=backoff, backoff_max=7200):
+        db, topic = bare.backend.topics.db, f"{bare.prefix}.default"
+        import_module("chronosdb.contrib.django.convergence").Convergence(bare.backend).step()
+        runner = import_module("chronosdb.contrib.django.runner").Runner(bare.backend, "test")
+        db.schedules.trigger(f"{bare.prefix}.s")
+        while db.group(topic, "django").lag:
+            with db.consume(topic, group="django", mode="shared") as events:
+                runner.run_task(events.receive(20))
+            chronos_node.advance(hours=2)
+        [_started, line] = capsys.readouterr().out.splitlines()
+        assert line.endswith(f"FAILED {error}")
+        assert bare.backend.get_result(line.split()[2]).status == "FAILED"
+
+
+@pytest.mark.soak
+def test_a_task_that_kills_its_workers_is_reported_finished(jobs, site, db):
+    db.create_topic(f"{site.prefix}.default", max_attempts=2, backoff_ms=1)
+    result = jobs.crash.enqueue()
+
+    def is_reported():
+        return f"signal finished {result.id} FAILED TaskAbandoned" in worker.output
+
+    for _ in range(6):
+        with site.worker() as worker:
+            until(lambda: is_reported() or worker.process.poll())
+            if is_reported():
+                return
+    pytest.fail("task_finished was not sent")
+
+
 def test_recurring_tasks_follow_the_settings(jobs, bare, db, tmp_path):
     (folder := tmp_path / "ticks").mkdir()
     entry = {"task": "tests.contrib.django_jobs.tick", "args": [str(folder)]}
     schedules = {"often": {**entry, "every": 1}, "nightly": {**entry, "cron": "0 3 29 2 *"}}
-    recurring = import_module("chronosdb.contrib.django.recurring")
+    convergence = import_module("chronosdb.contrib.django.convergence")
 
     def stored():
         return {one.name: one for one in db.schedules.list() if one.name.startswith(bare.prefix)}
@@ -419,7 +461,8 @@ def test_recurring_tasks_follow_the_settings(jobs, bare, db, tmp_path):
         before = stored()[f"{site.prefix}.nightly"]
     db.schedules.put(f"{bare.prefix}.own", f"{bare.prefix}.default", b"", cron="@yearly")
     with bare.configured(schedules={"nightly": schedules["nightly"]}) as site:
-        recurring.synchronize(site.backend)
+        db.cancel_where(site.backend.topics.results)  # The killed worker's release ends early.
+        convergence.Convergence(site.backend).step()
     assert list(stored()) == [f"{site.prefix}.nightly", f"{site.prefix}.own"]
     assert (stored()[before.name], before.tz) == (before, settings.TIME_ZONE)
 
@@ -428,6 +471,7 @@ def test_recurring_tasks_follow_the_settings(jobs, bare, db, tmp_path):
     ("entry", "text"),
     [
         ({"every": 5}, "dotted path"),
+        ({"task": "tests.contrib.django_jobs.echo", "cron": "0 24 * * *"}, "not a cron expression"),
         ({"task": "tests.contrib.django_jobs.echo"}, "either 'cron' or 'every'"),
         ({"task": "tests.contrib.django_jobs.echo", "every": 5, "arg": 1}, "'arg' is unknown"),
         ({"task": "tests.contrib.django_jobs.not_a_task", "every": 5}, "not a task"),

@@ -8,6 +8,7 @@ from __future__ import annotations
 from chronosdb.client.administration.auth import AuthAdmin, IssuedToken
 from chronosdb.client.administration.dead_letters import DeadLetter
 from chronosdb.client.administration.schedules import Schedule, ScheduleWarning
+from chronosdb.client.administration.timing import check_timing
 from chronosdb.client.administration.webhooks import IssuedSecret, Webhooks
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect
@@ -145,6 +146,7 @@ __all__ = [
     "WorkerStuck",
     "add_publish_hook",
     "add_worker_middleware",
+    "check_timing",
     "connect",
     "prepare_event",
 ]

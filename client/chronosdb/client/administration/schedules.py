@@ -183,7 +183,7 @@ class Schedules:
                 f"a schedule's meta is {len(raw_meta)} bytes; at most {MAX_SCHEDULE_META_BYTES}"
                 " are allowed"
             )
-        runs = _catch_up(catch_up), *schedule_runs(expires_after, overlap)
+        runs = catch_up_of(catch_up), *schedule_runs(expires_after, overlap)
         spec = m.ScheduleSpec(topic, payload, checked_key, raw_meta, when, *runs)
         self._warn_of(when)
         return await self._put(_check_schedule(name), spec, paused)
@@ -351,7 +351,8 @@ def _without_auto(timetable: m.Timetable) -> m.Timetable:
     )
 
 
-def _catch_up(value: Duration) -> str | int:
+def catch_up_of(value: Duration) -> str | int:
+    """Check the argument `catch_up`, and return a policy's name or an age in ms."""
     if isinstance(value, str) and value.isalpha():
         if value not in _CATCH_UPS:
             raise InvalidArgument(

@@ -145,7 +145,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         if outcome is not None and outcome.state == "acked":
             return self._saved(result_id)  # It has just finished, or its result has expired.
         result = result or records.decode(story.event.payload, result_id, self.alias)
-        if reason := _abandoned(story):
+        if reason := why_abandoned(story):
             records.fail(result, TaskAbandoned(reason))
         return result
 
@@ -171,7 +171,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
         return result
 
 
-def _abandoned(story: Story) -> str | None:
+def why_abandoned(story: Story) -> str | None:
     """Return why no worker will run a task, if that is so."""
     outcome = story.of(GROUP)
     if story.event.state == "cancelled" or story.withdrawn:

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping
-from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
-from chronosdb.client import AuthError, InvalidArgument, NotFound
+from chronosdb.client import check_timing
 from chronosdb.contrib.django import records
 from chronosdb.contrib.django.frameworks import framework_of
 
@@ -32,28 +31,12 @@ def declared(backend: ChronosBackend) -> dict[str, dict[str, Any]]:
         try:
             found[f"{backend.config.prefix}.{name}"] = _arguments(backend, name, entry)
         except Exception as error:
-            raise ImproperlyConfigured(f"{_where(backend, name)}: {error}") from error
+            raise ImproperlyConfigured(f"{place_in_settings(backend, name)}: {error}") from error
     return found
 
 
-def synchronize(backend: ChronosBackend) -> None:
-    """Store the declared schedules, and delete those that the settings no longer have."""
-    wanted, schedules = declared(backend), backend.topics.db.schedules
-    for name, arguments in wanted.items():
-        backend.topics.create(arguments["topic"])
-        try:
-            schedules.put(name, **arguments)
-        except (InvalidArgument, TypeError) as error:
-            where = _where(backend, name.partition(".")[2])
-            raise ImproperlyConfigured(f"{where}: {error}") from error
-    with suppress(AuthError):  # A user who cannot list schedules has stored none.
-        for one in list(schedules.list()):
-            if one.meta.get(DECLARED_BY) == backend.config.prefix and one.name not in wanted:
-                with suppress(NotFound):
-                    schedules.delete(one.name)
-
-
-def _where(backend: ChronosBackend, name: str) -> str:
+def place_in_settings(backend: ChronosBackend, name: str) -> str:
+    """Name an entry for an error message."""
     return f"TASKS[{backend.alias!r}]['OPTIONS']['schedules'][{name!r}]"
 
 
@@ -72,12 +55,16 @@ def _arguments(backend: ChronosBackend, name: object, entry: object) -> dict[str
     framework_of(task := import_string(entry["task"]))
     changes = {key: entry[key] for key in ("queue_name", "priority") if key in entry}
     task = task.using(backend=backend.alias, **changes)
+    timing: dict[str, Any] = {
+        "catch_up": "latest",
+        **({"tz": settings.TIME_ZONE} if "cron" in entry else {}),
+        **{key: entry[key] for key in _TIMING if key in entry},
+    }
+    check_timing(**timing)
     return {
         "topic": backend.topics.of(task.queue_name, task.priority),
         # It has no time or id of its own, so that storing it again changes nothing.
         "payload": records.encode(records.ready(task, "", args, kwargs, backend.alias)),
         "meta": {DECLARED_BY: backend.config.prefix},
-        "catch_up": "latest",
-        **({"tz": settings.TIME_ZONE} if "cron" in entry else {}),
-        **{key: entry[key] for key in _TIMING if key in entry},
+        **timing,
     }

@@ -20,8 +20,8 @@ from django.db import connections
 from typing_extensions import override
 
 from chronosdb.client import ChronosError, Client, Worker, WorkerStuck, connect, sync
-from chronosdb.contrib.django import recurring
 from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.convergence import Convergence
 from chronosdb.contrib.django.frameworks import project_framework
 from chronosdb.contrib.django.runner import Runner
 from chronosdb.contrib.django.topics import BANDS, GROUP
@@ -101,7 +101,8 @@ class Command(BaseCommand):
                 concurrency=options["concurrency"],
             )
             queues = _queues(backend, options["queue_name"])
-            recurring.synchronize(backend)
+            schedules = Convergence(backend)
+            schedules.step()
             topics.create(topics.results)
             topics.db.topic(topics.results)  # Fail now if it is missing, and not with each task.
             for band in BANDS:
@@ -109,7 +110,7 @@ class Command(BaseCommand):
                     topics.create(topic := topics.of(queue, band))
                     worker.handler(topic, group=GROUP, priority=band, **limits)(runner.run_task)
             relays = backend.config.outbox and not options["no_relay"]
-            with _relaying(backend) if relays else nullcontext():
+            with schedules.running(), _relaying(backend) if relays else nullcontext():
                 anyio.run(_run, worker, backend)
         except (ChronosError, ImproperlyConfigured, WorkerStuck) as error:
             raise CommandError(error) from error

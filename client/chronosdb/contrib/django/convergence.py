@@ -1,0 +1,142 @@
+"""Keeps the cluster's schedules at what the living workers declare.
+
+Workers with equal schedules are one *release*, which lives while they renew its pending event in the
+results topic. A schedule exists while any living release declares it, as the one that started last
+defines it. So two releases never undo each other's changes.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Iterator
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from contextlib import contextmanager, suppress
+from hashlib import sha256
+from typing import Final, NamedTuple
+
+from django.core.exceptions import ImproperlyConfigured
+
+from chronosdb.client import AuthError, ChronosError, InvalidArgument, NotFound, Seams
+from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.recurring import DECLARED_BY, declared, place_in_settings
+
+_log: Final = logging.getLogger("chronosdb.worker")
+
+STEP_MS: Final = 5_000
+#: How long a release lives after its last renewal.
+LIFE_MS: Final = 20_000
+#: How often all schedules are listed although no release has ended. Workers of 0.4.0 announce none.
+_LISTING_MS: Final = 300_000
+_KEY: Final = "releases"
+
+
+class _Release(NamedTuple):
+    started_ms: int
+    id: str
+    names: list[str]
+
+
+class Convergence:
+    """One worker's part. Raises ImproperlyConfigured if its schedules are invalid."""
+
+    def __init__(self, backend: ChronosBackend) -> None:
+        self._backend = backend
+        self._topics = backend.topics
+        self._wanted = declared(backend)
+        self._now_ms = Seams().now_ms
+        fingerprint = sha256(repr(sorted(self._wanted.items())).encode()).hexdigest()
+        self._release = _Release(self._now_ms(), f"release-{fingerprint}", sorted(self._wanted))
+        #: By name: the generation that has this release's definition.
+        self._generations: dict[str, int] = {}
+        #: When all schedules were last listed, and the names that were declared then.
+        self._listed_ms = 0
+        self._listed_for: set[str] = set()
+        self._stepped_ms: int | None = None
+        self._passive_until_ms = 0
+
+    def step(self) -> None:
+        """Renew this release, store its schedules, and delete those that no release declares."""
+        releases = self._renew()
+        now_ms = self._now_ms()
+        if self._stepped_ms is not None and now_ms > self._stepped_ms + 2 * STEP_MS:
+            # An outage has kept the others from renewing, too.
+            self._passive_until_ms = now_ms + LIFE_MS
+        self._stepped_ms = now_ms
+        if now_ms < self._passive_until_ms:
+            return
+        deciding = {name: release.id for release in sorted(releases) for name in release.names}
+        for name in self._wanted:
+            if deciding[name] == self._release.id and not self._is_stored(name):
+                self._put(name)
+        if self._listed_for - deciding.keys() or now_ms >= self._listed_ms + _LISTING_MS:
+            self._delete_undeclared()
+            self._listed_ms = now_ms
+        self._listed_for = set(deciding)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Repeat `step` in a thread."""
+        stop: Future[None] = Future()
+
+        def run() -> None:
+            while not wait([stop], STEP_MS / 1000).done:
+                try:
+                    self.step()
+                except (ChronosError, ImproperlyConfigured) as error:
+                    _log.warning("cannot update the recurring tasks, and tries again: %r", error)
+
+        with ThreadPoolExecutor(1, "chronosdb-schedules") as pool:
+            pool.submit(run)
+            try:
+                yield
+            finally:
+                stop.set_result(None)
+
+    def _living(self) -> dict[str, tuple[_Release, int]]:
+        """Return the releases by id, each with the end of its life."""
+        with suppress(NotFound):
+            events = self._topics.db.pending(self._topics.results, key=_KEY)
+            return {one.message_id: (_Release(*one.json()), one.schedule_ts) for one in events}
+        return {}
+
+    def _renew(self) -> list[_Release]:
+        """Renew this release unless another of its workers just has, and return all that live."""
+        living = self._living()
+        self._release, until_ms = living.pop(self._release.id, (self._release, 0))
+        if self._wanted and until_ms <= self._now_ms() + LIFE_MS - STEP_MS // 2:
+            self._topics.publish(
+                self._topics.results,
+                json=self._release,
+                message_id=self._release.id,
+                key=_KEY,
+                after=LIFE_MS / 1000,
+                replace=True,
+            )
+        return [self._release, *(release for release, _ in living.values())]
+
+    def _is_stored(self, name: str) -> bool:
+        if name in self._generations:
+            with suppress(NotFound):
+                return self._topics.db.schedules.get(name).generation == self._generations[name]
+        return False
+
+    def _put(self, name: str) -> None:
+        arguments = self._wanted[name]
+        self._topics.create(arguments["topic"])
+        try:
+            self._generations[name] = self._topics.db.schedules.put(name, **arguments).generation
+        except InvalidArgument as error:
+            where = place_in_settings(self._backend, name.partition(".")[2])
+            raise ImproperlyConfigured(f"{where}: {error}") from error
+
+    def _delete_undeclared(self) -> None:
+        schedules = self._topics.db.schedules
+        prefix = self._backend.config.prefix
+        with suppress(AuthError):  # A user who cannot list schedules has stored none.
+            stored = {one.name for one in schedules.list() if one.meta.get(DECLARED_BY) == prefix}
+            # A release announces itself before it stores a schedule, so this order misses none.
+            kept = {name for release, _ in self._living().values() for name in release.names}
+            for name in sorted(stored - kept - self._wanted.keys()):
+                with suppress(NotFound):
+                    schedules.delete(name)
+                    _log.info("schedule %s is deleted: no living worker declares it", name)
