@@ -206,6 +206,13 @@ groups:
           severity: warning
         annotations:
           summary: "Events ran out of delivery attempts."
+      - alert: ChronosDBClockStepped
+        expr: increase(chronosdb_clock_steps_total[15m]) > 0
+        for: 0m
+        labels:
+          severity: warning
+        annotations:
+          summary: "A node's system clock has stepped."
       - alert: ChronosDBSlowFsync
         expr: histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1
         for: 5m

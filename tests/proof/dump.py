@@ -15,6 +15,7 @@ from chronosdb.client.meta import decode_meta
 from chronosdb.node.commands.log import find_live_logs
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.sched import Cursor
 from chronosdb.wal import (
@@ -48,6 +49,7 @@ _BOOKKEEPING: Final = {
     Kind.RELAYED,
     Kind.ROSTER,
     Kind.SEAL,
+    Kind.CLOCK,
 }
 
 
@@ -81,6 +83,29 @@ def topic_names(disk: Disk, data_dir: str) -> dict[int, str]:
 def _lines(disk: Disk, directory: str) -> Iterator[dict[str, Any]]:
     problems = [str(problem) for problem in verify(disk, directory).problems]
     log = Log.open(disk, directory, _OPTIONS, log_id=None, writable=False)
+    times = LogTime.of_log(log)
+    for line in _records(log, problems):
+        yield _by_clock(line, times)
+
+
+def _by_clock(line: dict[str, Any], times: LogTime) -> dict[str, Any]:
+    """Replace each log time with the highest time that the clock had shown, which never decreases."""
+
+    def peak(log_ms: int) -> int:
+        before = [one.log_ms - 1 for one in times.corrections if one.log_ms <= log_ms]
+        return max(map(times.to_clock, [*before, log_ms]))
+
+    if not times.corrections:
+        return line
+    line["ts_ms"] = peak(line["ts_ms"])
+    for name in line.keys() & {"published_ms", "since_ms"}:
+        line[name] = list(map(peak, line[name]))
+    if line["what"] == "end":
+        line["repeated"] = [(times.to_clock(ms), peak(ms)) for ms, _ in times.corrections]
+    return line
+
+
+def _records(log: Log, problems: list[str]) -> Iterator[dict[str, Any]]:
     began = False
     try:
         for record in records.flatten(log.scan()):

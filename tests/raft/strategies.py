@@ -31,6 +31,7 @@ from chronosdb.raft import (
     RemoveNode,
     Request,
     ResumeSchedule,
+    RewindSchedules,
     SetNodeState,
     SetReplication,
     SwapAccount,
@@ -126,6 +127,7 @@ def commands() -> st.SearchStrategy[Command]:
         st.builds(ResumeSchedule, _schedules, st.integers(0, 1_000)),
         st.builds(DeleteSchedule, _schedules),
         st.builds(AdvanceSchedules, _marks),
+        st.builds(RewindSchedules, _marks),
         st.builds(Noop),
     )
 

@@ -26,6 +26,8 @@ _CATCH_UP_S: Final = 30.0
 _POLL_INTERVAL_S: Final = 0.25
 #: Time allowed for a due event to fire when there are no faults.
 _FIRED_S: Final = 1.0
+#: The same for settling withheld events, once their expiry is trusted.
+_WITHHELD_S: Final = 2.0
 #: The allowance for a periodic fsync that is due: timer rounding, and the disk calls of the write
 #: in progress and of the fsync itself.
 _ROUNDING_S: Final = 0.005
@@ -82,6 +84,8 @@ class Ending:
             if world.swarm.thorough:
                 await self._check_latency(db)
                 await self._drain(db)
+        if world.swarm.expiring:
+            await trio.sleep(world.swarm.settings["clock_trust_after_ms"] / 1000 + _WITHHELD_S)
         groups = [name for name, _, _ in world.swarm.groups]
         world.recorder.saw("drained", {"topic": TOPIC, "groups": groups})
         await self._check_durability()

@@ -190,6 +190,8 @@ def _long(seed: int, nodes: int) -> Swarm:
     timing = Random(f"{seed} tick")
     settings["tick_ms"] = timing.choice((1, 1, 7, 100))
     settings["wheel_size"] = timing.choice((16, 128, 256, 4096))
+    # Expired events are settled only after this, which the end of a run waits for.
+    settings["clock_trust_after_ms"] = Random(f"{seed} trust").choice((0, 3_000))
     if more.random() < 0.15 and nodes == 1:
         settings |= {"fsync": "periodic", "fsync_interval_ms": more.choice((5, 200, 2_000))}
     topic, operated_s, hasty = _topic(more), 0.0, 0.0

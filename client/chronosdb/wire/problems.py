@@ -10,6 +10,9 @@ from enum import Enum
 
 from chronosdb.wire.messages import Problem
 
+#: The severity of what status reports although it needs no operator, and fails no check.
+NOTICE = "notice"
+
 
 class ProblemKind(Enum):
     """A kind of cluster problem, with its severity, alert delay and summary."""

@@ -11,6 +11,7 @@ from typing_extensions import override
 
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.timekeeper import SavedTime, TimeOptions
 from chronosdb.wire import epoch_ms
 from chronosdb.wire.event import Time
 
@@ -45,6 +46,10 @@ class LeapingClock(Clock):
         #: Invariant: holds the deadline of every task that waits for a wall-clock time.
         self._until_ms: dict[Signal, int] = {}
         self._chores: set[Signal] = set()
+
+    @override
+    def guard(self, options: TimeOptions, saved: SavedTime | None) -> None:
+        """Go on believing every reading: a test means the time that it sets."""
 
     @override
     async def wait(self, signal: Signal, until_ms: int | None) -> None:

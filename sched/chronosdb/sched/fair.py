@@ -141,6 +141,11 @@ class FairQueue(LookAheadQueue):
         for position in within(self._owners, start, stop):
             del self._owners[position]
 
+    def _forget_waiting(self) -> None:
+        self._turns.clear()
+        self._retry_turns.clear()
+        self._runs = 0
+
     def _room(self) -> int:
         room = min(KEYS_MAX - len(self._turns) - len(self._withheld_keys), RUNS_MAX - self._runs)
         return room if room >= READ_STEP else 0  # Fewer keys are not worth a read.

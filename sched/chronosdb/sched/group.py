@@ -11,6 +11,8 @@ state, from *fresh* (not yet delivered) to *settled* (finished for good). The ar
                     parked -----------+   after the last attempt: being dead-lettered,
                                           then committed like an ack
 
+`set_aside` takes an event out of any state before acked, until it is acked or revived.
+
 The caller makes an ack durable, then calls `commit`. An event's attempts are numbered from 1 up to
 ATTEMPTS_MAX.
 
@@ -85,6 +87,7 @@ class GroupQueue:
     __slots__ = (
         "_acked",
         "_ahead",
+        "_aside",
         "_cursor",
         "_departures",
         "_fresh",
@@ -128,6 +131,8 @@ class GroupQueue:
         self._parked = RunSet()
         #: The positions that went from `_parked` to `_acked`, and perhaps further.
         self._unparked = RunSet()
+        #: The same invariant as for `_parked` holds.
+        self._aside = RunSet()
         self._leases = LeaseTable()
         # While there are any, nothing is delivered, so that their events keep their order.
         self._departures: dict[int, _Departure] = {}
@@ -357,6 +362,23 @@ class GroupQueue:
         self._cursor.settle(start, stop)
         self.suspects.clear(start, stop)
 
+    def set_aside(self, start: int, stop: int) -> None:
+        """Treat the events numbered `[start, stop)` as ended, but leave them unsettled."""
+        for run in self.ack(start, stop, stop):
+            self._acked.remove(*run)
+            self._aside.add(*run)
+
+    def revive(self, saved: RetryTable, now_ms: int) -> None:
+        """Return all events that were set aside. `saved` has their earlier attempts."""
+        aside, self._aside = self._aside, RunSet()
+        positions = saved.rows()["position"].copy()
+        for position in positions[aside.holds(positions)].tolist():
+            aside.remove(position, position + 1)
+            retry = saved[position]
+            self._retries.put(position, Retry(retry.attempt, now_ms, retry.failures))
+        for start, stop in aside:
+            self._unreserve(start, stop)
+
     def fail(
         self,
         start: int,
@@ -510,7 +532,7 @@ class GroupQueue:
 
     def lag(self, end: int) -> int:
         """Count how many of the partition's first `end` fired events the group has not finished."""
-        return self._cursor.lag(end)
+        return self._cursor.lag(end) - self._aside.count
 
     def _has_fresh(self, end: int) -> bool:
         return self._fresh < end and self._ahead.next_gap(self._fresh, end) is not None
@@ -544,6 +566,8 @@ class GroupQueue:
             self._retries.drop(start, stop)
         if self._parked:
             self._parked.remove(start, stop)
+        if self._aside:
+            self._aside.remove(start, stop)
         if self.withheld.count:
             self.withheld.remove(start, stop)
 

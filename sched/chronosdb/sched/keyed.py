@@ -99,6 +99,22 @@ class KeyedQueue(LookAheadQueue):
     def commit(self, start: int, stop: int) -> None:
         """Mark the events numbered `[start, stop)` as finished, and unblock their keys."""
         super().commit(start, stop)
+        self._unblock(start, stop)
+
+    def set_aside(self, start: int, stop: int) -> None:
+        """Treat the events numbered `[start, stop)` as ended, and unblock their keys."""
+        super().set_aside(start, stop)
+        for run in self._aside.overlaps(start, stop):
+            self._unblock(*run)
+
+    def _forget_waiting(self) -> None:
+        # An event that has overtaken a revived one stays the head, so that the two cannot overlap.
+        self._heads = {at: key for at, key in self._heads.items() if at in self._ahead}
+        self._behind = {key: bytearray() for key in self._heads.values()}
+        self._blocked = 0
+        self._ready = RunSet()
+
+    def _unblock(self, start: int, stop: int) -> None:
         for position in within(self._expiries, start, stop) if self._expiries else ():
             del self._expiries[position]
         for position in within(self._heads, start, stop):
@@ -117,8 +133,10 @@ class KeyedQueue(LookAheadQueue):
         return min(KEYS_MAX - len(self._heads), BLOCKED_MAX - self._blocked)
 
     def _add_run(self, start: int, keys: Sequence[bytes | None]) -> None:
-        for position, key in enumerate(keys, start):
-            self._add(position, key)
+        for first, last in self._aside.gaps(start, start + len(keys)):
+            for position in range(first, last):
+                if position not in self._heads:
+                    self._add(position, keys[position - start])
 
     def _add(self, position: int, key: bytes | None) -> None:
         if key is not None:
@@ -138,7 +156,7 @@ class KeyedQueue(LookAheadQueue):
             [position] = _POSITION.unpack_from(behind)
             del behind[: _POSITION.size]
             self._blocked -= 1
-            if not self._cursor.is_settled(position):
+            if not (self._cursor.is_settled(position) or position in self._aside):
                 self._heads[position] = key
                 self._offer(position)
                 return

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
     from chronosdb.sched.cursor import Cursor
     from chronosdb.sched.retry import RetryPolicy
-    from chronosdb.sched.retry_table import Retry
+    from chronosdb.sched.retry_table import Retry, RetryTable
     from chronosdb.sched.runs import Run
 
 #: Keys are read this many at a time.
@@ -60,6 +60,16 @@ class LookAheadQueue(GroupQueue, ABC):
 
     def add_expiries(self, expiries: Mapping[int, int]) -> None:
         """Record when some of the events that `add_keys` was just given expire, if that matters."""
+
+    def revive(self, saved: RetryTable, now_ms: int) -> None:
+        """Return all events that were set aside, by reading the keys anew."""
+        self._scanned = self._cursor.low
+        self._forget_waiting()
+        super().revive(saved, now_ms)
+
+    @abstractmethod
+    def _forget_waiting(self) -> None:
+        """Forget the keys of the events that wait for their first delivery."""
 
     @abstractmethod
     def _room(self) -> int:

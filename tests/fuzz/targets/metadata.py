@@ -39,6 +39,7 @@ COMMANDS: tuple[c.Command, ...] = (
     c.PauseSchedule("nightly"),
     c.ResumeSchedule("nightly", 6),
     c.AdvanceSchedules({"nightly/5": 7}),
+    c.RewindSchedules({"nightly/5": 6}),
     c.RecordRuns({"nightly/5/7": 0}),
     c.DeleteSchedule("nightly"),
     c.PutAssignment("orders", "billing", 0, ("a", "b"), (1, -1)),

@@ -92,6 +92,7 @@ OTHER = {
     "workers_port": "9200",
     "advertise": "db1.example:9000",
     "initial_cluster": "n1=10.0.0.1:9001,n2=[fd00::2]:9001",
+    "bootstrap": "all",
     "join": "n1=10.0.0.1:9001",
     "cluster_name": "blue",
     "cluster_secret_file": "/etc/chronos/secret",
@@ -105,6 +106,8 @@ OTHER = {
     "replica_lag_max": "1s",
     "catch_up_rate": "1MB",
     "max_clock_skew": "250ms",
+    "clock_step_hold": "5m",
+    "clock_trust_after": "2h",
     "finalize_upgrade_after": "0s",
 }
 

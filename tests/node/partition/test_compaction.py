@@ -345,6 +345,7 @@ async def test_a_log_that_grows_fast_is_compacted_before_its_next_check(clock, m
 @HOW
 async def test_later_passes_do_not_restart_a_tombstones_time(autojump_clock, how):
     async with compacted(autojump_clock, tombstone_ms="150s") as (node, db, _):
+        node.settings["clock_trust_after_ms"] = 0  # The time before a crash counts as downtime.
         await db.publish("t", b"", key="deleted")
         seen = []
         for seed in range(8):

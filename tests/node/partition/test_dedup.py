@@ -139,7 +139,7 @@ async def test_an_id_that_was_used_again_dedups_after_its_first_use_is_collected
 
 
 @pytest.mark.parametrize("views", ["kept", "deleted"])
-async def test_dedup_follows_log_time_after_a_clock_jump_is_corrected(clock, views):
+async def test_ids_outlast_a_clock_jump_that_is_corrected(clock, views):
     async with topic_broker(clock) as (node, client):
         await client.publish(event("a", START_MS))
         node.step_clock(10 * DAY_MS)
@@ -153,7 +153,7 @@ async def test_dedup_follows_log_time_after_a_clock_jump_is_corrected(clock, vie
         await node.start()
         await client.reconnect()
         assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, True)]
-        assert offsets(await client.publish(event("a", START_MS)), 1) == [(2, False)]
+        assert offsets(await client.publish(event("a", START_MS)), 1) == [(0, True)]
         await node.advance(31_000)
         assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, True)]
 

@@ -14,6 +14,7 @@ from chronosdb.node.partition.stored import producer_records, records, relay_rec
 from chronosdb.node.partition.stored.carry import Load, Run
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.keep import Keep
+from chronosdb.node.partition.stored.log_time import Correction, clock_record
 from chronosdb.node.partition.stored.producer_records import Identity, Producer, Status
 from chronosdb.node.partition.stored.records import (
     FailureNote,
@@ -78,6 +79,7 @@ def example_records() -> list[Draft]:
             {b"p": Producer(Identity(7, 0), None, 99, Status.OPEN, 1)}, second, 1
         ),
         producer_records.hold(b"p", [offset], second, 1),
+        clock_record((Correction(9, 5),), second, 1),
         records.roster(records.RosterChange("g", (1).to_bytes(8, "little")), second, 1),
         records.seal(second, 1),
     ]

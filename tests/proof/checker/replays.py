@@ -95,7 +95,7 @@ def _check_one(case: Case, chain: Chain, log: PartitionLog, own: Rows, verdict: 
         case.brackets[log.number].reach(one.call.t_ns, one.t_ret, one.wall_ret)[1]
         for one in chain.calls
     )
-    must, may = _expected(log, first, least, most)
+    must, may = _expected(case, log, first, least, most)
     offsets = np.arange(log.events.base, log.events.stop)
     _check_order(chain, log, own, verdict)
     got = np.isin(offsets, own["offset"])
@@ -113,12 +113,14 @@ def _check_one(case: Case, chain: Chain, log: PartitionLog, own: Rows, verdict: 
         )
 
 
-def _expected(log: PartitionLog, first: Operation, least: int, most: int) -> tuple[Mask, Mask]:
+def _expected(
+    case: Case, log: PartitionLog, first: Operation, least: int, most: int
+) -> tuple[Mask, Mask]:
     """Mark the offsets that a replay must and may return, given the bounds on the log's end."""
     args, events = first.args, log.events
     by = args["by"]
     begun = events.fired_line if by == "fired" else events.line
-    inside, perhaps = _in_range(log, args, least, most)
+    inside, perhaps = _in_range(case, log, args, least, most)
     must = (begun <= least) & inside & (events.line != NEVER)
     may = (begun <= most) & perhaps & (events.line != NEVER)
     if by == "scheduled":
@@ -128,7 +130,7 @@ def _expected(log: PartitionLog, first: Operation, least: int, most: int) -> tup
 
 
 def _in_range(
-    log: PartitionLog, args: dict[str, int | None], least: int, most: int
+    case: Case, log: PartitionLog, args: dict[str, int | None], least: int, most: int
 ) -> tuple[Mask, Mask]:
     """Mark the offsets that are certainly, and possibly, in the replay's range."""
     events = log.events
@@ -141,8 +143,12 @@ def _in_range(
     high = NEVER if args["end"] is None else args["end"]
     by = str(args["by"])
     if by in columns:
-        inside = (columns[by] >= low) & (columns[by] < high)
-        return inside, inside
+        earliest = latest = columns[by]
+        end = case.tables.ends.get(log.number)
+        # Where a corrected clock has shown a span twice, the dump has only an upper bound.
+        for start_ms, stop_ms in end.seen.get("repeated", ()) if end and by != "offset" else ():
+            earliest = np.where(latest <= stop_ms, np.minimum(earliest, start_ms), earliest)
+        return (earliest >= low) & (latest < high), (latest >= low) & (earliest < high)
     sure = np.ones(len(events.line), dtype=np.bool_)
     perhaps = np.zeros(len(events.line), dtype=np.bool_)
     for dues, possible in _dues(log, least, most):

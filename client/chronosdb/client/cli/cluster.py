@@ -18,6 +18,7 @@ from chronosdb.client.cli.cluster_files import (
 )
 from chronosdb.client.cli.cluster_view import (
     moves,
+    notices_json,
     problems_json,
     require_healthy,
     show_cluster,
@@ -315,6 +316,7 @@ def _show_standalone(app: App, node: NodeStats, state: ClusterState) -> None:
         details = struct_json(node)
         del details["topics"], details["lateness_bounds_ms"]
         details["problems"] = problems_json(state)
+        details["notices"] = notices_json(state)
         app.output.json({**details, "topics": len(node.topics), "partitions": partitions(node)})
         return
     rows = [

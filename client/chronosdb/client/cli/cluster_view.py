@@ -51,15 +51,21 @@ def show_cluster(app: App, cluster: ClusterState, topic: list[PartitionState] | 
 
 def show_problems(app: App, cluster: ClusterState) -> None:
     """Print the table of cluster problems. With --json, print nothing: the JSON includes them."""
-    if cluster.problems and not app.json:
+    shown = [*(cluster.problems or ()), *(cluster.notices or ())]
+    if shown and not app.json:
         app.output.write("\n")
-        rows = [(one.severity, one.kind, one.node, one.message) for one in cluster.problems]
+        rows = [(one.severity, one.kind, one.node, one.message) for one in shown]
         app.output.table(("severity", "problem", "node", "details"), rows)
 
 
 def problems_json(cluster: ClusterState) -> list[dict[str, Any]] | None:
     """Convert cluster problems to JSON objects; return None if the node is too old to list any."""
     return None if cluster.problems is None else [struct_json(one) for one in cluster.problems]
+
+
+def notices_json(cluster: ClusterState) -> list[dict[str, Any]]:
+    """Convert the cluster's notices to JSON objects."""
+    return [struct_json(one) for one in cluster.notices or ()]
 
 
 def require_healthy(cluster: ClusterState, ignore: Collection[str]) -> None:
@@ -77,6 +83,7 @@ def require_healthy(cluster: ClusterState, ignore: Collection[str]) -> None:
 def _as_json(cluster: ClusterState, topic: list[PartitionState] | None) -> dict[str, Any]:
     details = {**struct_json(cluster), "nodes": [struct_json(node) for node in cluster.nodes]}
     details["problems"] = problems_json(cluster)
+    details["notices"] = notices_json(cluster)
     if topic is not None:
         details["topic"] = [
             {**struct_json(one), "copies": [struct_json(replica) for replica in one.copies]}

@@ -66,7 +66,8 @@ class PartitionState(Struct, frozen=True, array_like=True):
 class Problem(Struct, frozen=True, array_like=True):
     """A condition that needs an operator; `chronosdb.wire.problems` lists the kinds.
 
-    `severity` is "critical" or "warning". `node` and `topic` are empty where they do not apply.
+    `severity` is "critical", "warning" or, in `ClusterState.notices`, "notice". `node` and `topic`
+    are empty where they do not apply.
     """
 
     kind: str
@@ -94,6 +95,8 @@ class ClusterState(Struct, frozen=True, array_like=True):
     moving: int
     #: Worst first; None from a node whose release does not report problems.
     problems: list[Problem] | None = None
+    #: What is worth knowing but is no problem, such as a step of a clock.
+    notices: list[Problem] | None = None
 
 
 class ClusterReply(Answer, frozen=True, array_like=True, tag=81):

@@ -58,7 +58,7 @@ async def get(partition: Partition, request: m.Get) -> m.GetReply:
     found = await partition.read(partition.find, request.message_id)
     if found is None:
         return NO_EVENT
-    return encode_event(found, await partition.events.one(found.offset))
+    return encode_event(partition, found, await partition.events.one(found.offset))
 
 
 def encode_placement(placement: Placement) -> m.Published:
@@ -71,10 +71,10 @@ def encode_placement(placement: Placement) -> m.Published:
     return m.Published(NO_REQUEST, placement.first_offset, offsets, duplicates, states)
 
 
-def encode_event(found: Found, event: Slice) -> m.GetReply:
+def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply:
     """Build the response to an event lookup: the event, its state and its current due time."""
     batch = event.stored.batch.select([event.start])
     if found.moved_ms is not None:
         batch = batch.with_due(found.moved_ms.to_bytes(8, "little", signed=True))
-    published_ms = event.stored.published_at(event.start)
+    published_ms = partition.state.times.to_clock(event.stored.published_at(event.start))
     return m.GetReply(NO_REQUEST, found.state.value, found.offset, published_ms, batch.blob)

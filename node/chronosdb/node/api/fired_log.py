@@ -120,7 +120,7 @@ class FiredLog:
         """Read about `nbytes` bytes of events, and at least one position. Raises ChronosError."""
         partition = self._partition
         # No group has an empty name, so dead letters that are retried for one group stay hidden.
-        visible = GroupFilter("", max(now_ms, partition.committer.last_ts_ms), now_ms)
+        visible = GroupFilter("", partition.committer.stamper.reached_ms(now_ms), now_ms)
         try:
             if position < partition.state.kept.end:
                 return await self._read_compacted(position, nbytes, visible)
@@ -141,7 +141,8 @@ class FiredLog:
             times = await events.in_thread(partial(events.reader().fire_times, position, stop))
         if position < self._partition.state.kept.end:
             raise OutOfRange(f"position {position} has just been compacted")
-        return [(at - position, fired_ms) for at, fired_ms in times]
+        to_clock = self._partition.state.times.to_clock
+        return [(at - position, to_clock(fired_ms)) for at, fired_ms in times]
 
     async def _read(self, position: int, nbytes: int) -> tuple[Due, list[Slice]]:
         events, end = self._partition.events, self._partition.committer.end_position
@@ -174,7 +175,8 @@ class FiredLog:
         span = places[visible.done] if visible.done < len(places) else stop - position
         times: list[tuple[int, int]] = []
         if self.uses_fire_time:
-            for at, fired_ms in zip(places[: visible.done], rows.fired_ms.tolist(), strict=False):
+            fired = self._partition.state.times.all_to_clock(rows.fired_ms)
+            for at, fired_ms in zip(places[: visible.done], fired.tolist(), strict=False):
                 if not times or times[-1][1] != fired_ms:
                     times.append((at if times else 0, fired_ms))
         due_ms = dict(zip(places, rows.due_ms.tolist(), strict=True))
@@ -183,11 +185,12 @@ class FiredLog:
     async def fired_since(self, time_ms: int) -> int:
         """Return the position of the first event that fired at or after `time_ms`, or the end."""
         log, (start, end, _) = self._partition.history().log, self.positions
+        log_ms = self._partition.state.times.to_log(time_ms)
 
         def find() -> int:
-            if (kept := self._partition.state.kept.first_since(time_ms)) is not None:
+            if (kept := self._partition.state.kept.first_since(log_ms)) is not None:
                 return kept[0]
-            record = first_since(log, time_ms)
+            record = first_since(log, log_ms)
             return end if record is None else record.position
 
         return min(max(start, await self._partition.events.in_thread(find)), end)

@@ -45,9 +45,11 @@ class Restorer:
         self._broker.router.serve(m.RestoreCancelled, self._restore, SCAN)
 
     async def _restore(self, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
-        history, span = leader.history(), Span(request.since_ms, request.until_ms)
+        history, times = leader.history(), leader.state.times
+        period = request.since_ms, request.until_ms
+        span = Span(*map(times.to_log, period))
         where = request.topic, request.partition
-        replay = m.Replay(0, 0, *where, "cancelled", *span, None, False, request.after, 0)
+        replay = m.Replay(0, 0, *where, "cancelled", *period, None, False, request.after, 0)
         start = await leader.events.in_thread(
             partial(first_place, history, replay, leader.id.topic_id)
         )
@@ -66,7 +68,7 @@ class Restorer:
         return m.Restored(
             NO_REQUEST,
             m.RestoreCounts(**counts),
-            oldest.ts_ms if oldest.lsn and oldest.ts_ms >= request.since_ms else None,
+            times.to_clock(oldest.ts_ms) if oldest.lsn and oldest.ts_ms >= span.start_ms else None,
             None if has_ended else m.ReplayPlace(start.until, at_ms, mark, start.topic),
         )
 
@@ -78,7 +80,7 @@ class Restorer:
         holders = await leader.read(leader.state.dedup.find, ids) or [None] * len(ids)
         elsewhere = await self._used_at_home(leader, batch)
         schedules, now_ms = self._metadata.view.schedules, leader.now_ms
-        window_start_ms = now_ms - leader.dedup_window_ms
+        window_start_ms = leader.state.times.before(now_ms - leader.dedup_window_ms)
 
         def outcome(row: int) -> str | None:
             if not leader.state.may_show(offsets[row]):

@@ -36,6 +36,7 @@ from chronosdb.node.health.storage import StorageCheck
 from chronosdb.node.integrity.journal import JournalKeeper
 from chronosdb.node.integrity.monitor import QuarantineMonitor
 from chronosdb.node.integrity.watermarks import Watermarks
+from chronosdb.node.metadata.founding import Founding
 from chronosdb.node.metadata.metadata import Cluster, Metadata
 from chronosdb.node.metadata.upgrade import Finalizer
 from chronosdb.node.monitoring.cluster_metrics import count_replicas, node_metrics, replica_metrics
@@ -66,6 +67,7 @@ logger = logging.getLogger(__name__)
 #: The interval between warnings while startup waits for a majority.
 _EXPLAIN_S: Final = 5.0
 _RETRY_S: Final = 0.5
+_CLOCK_POLL_S: Final = 0.02
 #: How long startup waits for the node lease. A node with a skewed clock gets none; it then serves
 #: clients but leads no partitions.
 _LEASE_WAIT_S: Final = 3.0
@@ -178,8 +180,16 @@ class ClusterMode:
         of_workers = is_worker(env.disk, config.data_dir)
         peers = Peers(me, tls.network(workers=of_workers), env.random, named)
         calls, listeners = RpcEndpoint(peers, env.random), tls.wrap(listeners, TLS_REQUIRED)
+        needs_all = config.bootstrap != "majority"
+        founding = Founding(env.disk, directory, bootstrap_record, peers, needs_all=needs_all)
         cluster = Cluster(
-            bootstrap_record, peers, calls, listeners, named=named, of_workers=of_workers
+            bootstrap_record,
+            peers,
+            calls,
+            listeners,
+            named=named,
+            of_workers=of_workers,
+            founding=None if of_workers else founding,
         )
         return cls(env, config, cluster, opener, directory)
 
@@ -242,6 +252,15 @@ class ClusterMode:
         self._nursery.start_soon(self.heartbeats.run, self._incarnation)
         with trio.move_on_after(_LEASE_WAIT_S):
             await leased.wait()
+        await self._wait_for_time()
+
+    async def _wait_for_time(self) -> None:
+        explain_s = trio.current_time() + _EXPLAIN_S
+        while not self._env.clock.is_known:
+            await trio.sleep(_CLOCK_POLL_S)
+            if trio.current_time() >= explain_s:
+                explain_s += _EXPLAIN_S
+                logger.warning("waiting for the clocks of a majority: %s", self._waiting_reason())
 
     def may_lead(self) -> bool:
         return self.heartbeats.held
@@ -340,6 +359,11 @@ class ClusterMode:
             for name, address in {**bootstrap_record.peers, **self._cluster.named}.items()
             if not self._cluster.peers.is_up(name)
         ]
+        if self._cluster.founding is not None and self._cluster.founding.awaits_all:
+            return (
+                "this node's data directory is empty, so the setting bootstrap requires all of"
+                f" initial_cluster; no connection to {', '.join(missing)}"
+            )
         if missing and self._guard.is_suspect:
             return (
                 "this node may have been rolled back, so it does not count towards one;"

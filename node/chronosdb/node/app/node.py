@@ -30,12 +30,13 @@ from chronosdb.node.backup.exporter import Exporter
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.lineage import Lineage
 from chronosdb.node.broker.live_settings import LiveSettings
+from chronosdb.node.broker.log_times import LogTimeKeeper
 from chronosdb.node.broker.opener import PartitionDefaults, PartitionOpener
-from chronosdb.node.broker.partition_manager import PartitionHooks
 from chronosdb.node.broker.retention import Retention
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.datadir.admin_token import read_admin_token
-from chronosdb.node.datadir.bootstrap import bootstrap, read_secret
+from chronosdb.node.datadir.bootstrap import bootstrap, check_may_found, read_secret
+from chronosdb.node.datadir.clock_file import ClockFile
 from chronosdb.node.datadir.identity import Identity
 from chronosdb.node.datadir.markers import check_complete
 from chronosdb.node.datadir.view_store import open_views
@@ -58,6 +59,7 @@ from chronosdb.node.groups.steering import Steering
 from chronosdb.node.groups.stories import Stories
 from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
+from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_steps
 from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
@@ -85,6 +87,7 @@ from chronosdb.node.runtime.environment import (
 )
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.node.runtime.threads import WorkerThreads
+from chronosdb.node.runtime.timekeeper import TimeOptions
 from chronosdb.node.schedules.schedules import Schedules
 from chronosdb.node.scrub.scrubber import Scrubber
 from chronosdb.node.tls.node_tls import NodeTls
@@ -126,6 +129,7 @@ class Node:
         self._tls = NodeTls(self._env, config)
         self._kafka = KafkaListener(self._env, config, self._tls)
         self._webhooks = WebhookSupport(self._env, config)
+        self._clock_file = ClockFile(self._env, config.data_dir)
         self._stop = trio.Event()
         self._output = Budget(config.output_budget_bytes, "output_budget")
         self._input = Budget(config.input_budget_bytes, "input_budget")
@@ -165,12 +169,15 @@ class Node:
         env.disk_watch.now_s = trio.lowlevel.current_clock().current_time
         self._admin_token = read_admin_token(env.disk, config.admin_token_file)
         data_dir = DataDir(config.data_dir)
+        if not env.disk.exists(data_dir.raft):  # Before anything is created below a mount point.
+            check_may_found(config)
         for directory in (data_dir.path, data_dir.partitions, data_dir.raft):
             env.disk.mkdir(directory)
         lock = env.disk.lock(data_dir.lock)
         try:
             check_complete(env.disk, data_dir.path)
             identity, bootstrap_record = bootstrap(env, data_dir, config)
+            self._guard_clock(in_cluster=bootstrap_record is not None)
             with open_views(env, data_dir, config.views_write_buffer_bytes) as views:
                 opener = PartitionOpener(env, data_dir, views, _partition_defaults(config))
                 async with trio.open_nursery() as nursery:
@@ -205,6 +212,21 @@ class Node:
                     nursery.cancel_scope.cancel()
         finally:
             lock.release()
+
+    def _guard_clock(self, *, in_cluster: bool) -> None:
+        options = TimeOptions(
+            max_skew_ms=self._config.max_clock_skew_ms,
+            hold_ms=self._config.clock_step_hold_ms,
+            trust_after_ms=self._config.clock_trust_after_ms,
+            in_cluster=in_cluster,
+        )
+        self._env.clock.guard(options, self._clock_file.read())
+
+    async def _track_clock(self, nursery: trio.Nursery) -> None:
+        """Begin to save the time and to log its steps, now that it is known."""
+        await self._clock_file.save()
+        nursery.start_soon(self._clock_file.run)
+        nursery.start_soon(log_steps, self._env.clock)
 
     async def _serve(
         self,
@@ -241,6 +263,7 @@ class Node:
             await mode.register_incarnation(address)
             await nursery.start(_run_broker, broker, drained)
             await mode.start_heartbeats()
+            await self._track_clock(nursery)
             nursery.start_soon(scheduler.run)
             nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(scrubber.run)
@@ -252,22 +275,34 @@ class Node:
             logger.info("node %s serves on %s", identity.node_id, bound)
             task_status.started(StartedNode(identity, bound, self._http_address))
             await self._stop.wait()
-            self._health.ready = False
-            with trio.move_on_after(config.shutdown_timeout_ms / 1000) as timeout:
-                await self._webhooks.stop()
-                await mode.transfer_leadership()
-                server.refuse()
-                scheduler.stop()
-                broker.stop()
-                await drained.wait()
-                await opener.loop.close()
-                server.stop("the node is shutting down")
-                await ended.wait()
-            if timeout.cancelled_caught:
-                logger.warning(
-                    "graceful shutdown timed out; acknowledged writes are safe in the log"
-                )
+            await self._shut_down(mode, backend, opener, server, drained=drained, ended=ended)
             nursery.cancel_scope.cancel()
+
+    async def _shut_down(
+        self,
+        mode: NodeMode,
+        backend: Backend,
+        opener: PartitionOpener,
+        server: Server,
+        *,
+        drained: trio.Event,
+        ended: trio.Event,
+    ) -> None:
+        """Stop gracefully. `drained` and `ended` are set when the broker and the server have."""
+        self._health.ready = False
+        with trio.move_on_after(self._config.shutdown_timeout_ms / 1000) as timeout:
+            await self._webhooks.stop()
+            await mode.transfer_leadership()
+            server.refuse()
+            backend.schedules.scheduler.stop()
+            backend.broker.stop()
+            await drained.wait()
+            await opener.loop.close()
+            server.stop("the node is shutting down")
+            await ended.wait()
+            await self._clock_file.save()
+        if timeout.cancelled_caught:
+            logger.warning("graceful shutdown timed out; acknowledged writes are safe in the log")
 
     def _add_checks(
         self, overview: Overview, identity: Identity, broker: Broker, load: LoopLoad
@@ -275,6 +310,7 @@ class Node:
         overview.busy = load.busy
         overview.add_check(partial(late_node, load.lateness, load.busy))
         overview.add_check(partial(look_ahead_problems, broker))
+        overview.add_check(partial(clock_notices, self._env.clock))
         if (files := self._tls.files) is not None:
             overview.add_check(
                 partial(certificate_problems, files, self._env.clock, identity.node_id)
@@ -307,7 +343,9 @@ class Node:
         steering = Steering(
             mode.fanout.me, broker, mode.metadata, backend.consumers, agenda=senders, clock=clock
         )
-        _install_hooks(broker.hooks, backend, settings, steering, server)
+        _install_hooks(
+            backend, settings, steering, server, LogTimeKeeper(clock, mode.metadata, broker)
+        )
         return [retention.run, settings.run, steering.run, backend.kafka_transactions.run]
 
     async def _listen(self) -> Listeners:
@@ -341,6 +379,7 @@ class Node:
                 *budget_metrics(self._input, self._output),
                 *(self.service.metrics() if self.service else ()),
                 *load.metrics(),
+                *clock_metrics(self._env.clock),
                 problem_metric(await backend.admin.overview.problems()),
             ]
 
@@ -457,17 +496,18 @@ class Node:
 
 
 def _install_hooks(
-    hooks: PartitionHooks,
     backend: Backend,
     settings: LiveSettings,
     steering: Steering,
     server: Server,
+    times: LogTimeKeeper,
 ) -> None:
     """Subscribe the node's components to partition lifecycle events."""
     lineage = Lineage(backend.metadata)
 
     def led(partition: Partition) -> None:
         lineage.led(partition)
+        times.led(partition)
         backend.broker.relay.watch(partition)
         backend.kafka_transactions.watch(partition)
         settings.add(partition)
@@ -480,6 +520,7 @@ def _install_hooks(
         steering.deposed(partition)
         backend.consumers.deposed(partition)
 
+    hooks = backend.broker.hooks
     hooks.on_opened = backend.schedules.scheduler.load_occurrences
     hooks.on_led = led
     hooks.on_deposed = deposed

@@ -90,7 +90,7 @@ def restore_backup(
     for blob in manifest.blobs():
         repository.check_size(blob)
     with _empty_directory(env.disk, config.data_dir):
-        config = _node_config(env, config, manifest, paused=paused)
+        config = _node_config(env, replace(config, bootstrap="majority"), manifest, paused=paused)
         data_dir = DataDir(config.data_dir)
         env.disk.mkdir(data_dir.raft)
         identity, _ = bootstrap(env, data_dir, config)

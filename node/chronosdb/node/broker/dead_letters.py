@@ -255,7 +255,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
             if not source.state.may_show(offset):
                 group.skip([run], SettleReason.PURGED)
             elif expires_ms is not None and expires_ms <= group.host.clock_ms():
-                group.skip([run], SettleReason.EXPIRED)
+                source.dispatcher.sender.expirer.end(group, [run], expires_ms)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None
         for letter, event, offset, due_ms in found

@@ -55,16 +55,26 @@ class Retention:
         self._wake.set()
 
     async def _trim(self, trimmer: LogTrimmer, ended: trio.Event) -> None:
-        level, now_ms = self._broker.feature_level, self._env.clock.credible_ms()
-        await trimmer.run(now_ms, upgraded=level >= FeatureLevel.V2, dated=level >= FeatureLevel.V3)
+        clock = self._env.clock
+        level = self._broker.feature_level
+        stamp_ms = max(clock.now_ms(), clock.floor_ms)
+        await trimmer.run(
+            self._now_ms(trimmer),
+            stamp_ms=stamp_ms,
+            upgraded=level >= FeatureLevel.V2,
+            dated=level >= FeatureLevel.V3,
+        )
         ended.set()
+
+    def _now_ms(self, trimmer: LogTrimmer) -> int:
+        return self._env.clock.retention_ms(trimmer.has_space)
 
     def _wait_ms(self, trimmer: LogTrimmer) -> int:
         """Return the time until a partition's next check. A wait for it may have ended early."""
         interval_ms = _interval_ms(trimmer)
         if trimmer.checked_ms is None or trimmer.passing.locked():
             return interval_ms
-        left_ms = trimmer.checked_ms + interval_ms - self._env.clock.credible_ms()
+        left_ms = trimmer.checked_ms + interval_ms - self._now_ms(trimmer)
         return min(max(left_ms, interval_ms // _WAKES_MAX), interval_ms)
 
     def _is_due(self, trimmer: LogTrimmer) -> bool:
@@ -72,7 +82,7 @@ class Retention:
             return False
         if trimmer.checked_ms is None or trimmer.has_grown:
             return True
-        return not 0 <= self._env.clock.credible_ms() - trimmer.checked_ms < _interval_ms(trimmer)
+        return not 0 <= self._now_ms(trimmer) - trimmer.checked_ms < _interval_ms(trimmer)
 
 
 def _interval_ms(trimmer: LogTrimmer) -> int:

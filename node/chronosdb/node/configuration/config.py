@@ -479,6 +479,13 @@ class Config:
         "n1=10.0.0.1:9001,n2=10.0.0.2:9001,n3=10.0.0.3:9001. Used at the first start of a data "
         "directory. If this and join are empty, the node is standalone.",
     )
+    bootstrap: Literal["majority", "all", "never"] = setting(
+        "majority",
+        choice("majority", "all", "never"),
+        "When an empty data directory founds a cluster. majority or all: once so many nodes of "
+        "initial_cluster are connected. never: the node refuses to start, also if standalone, "
+        "unless it joins; set this after the first start, to notice a missing volume.",
+    )
     join: Nodes = setting(
         "",
         NODES,
@@ -558,6 +565,20 @@ class Config:
         "partitions.",
         low="10ms",
         high="1h",
+    )
+    clock_step_hold_ms: int = setting(
+        "0s",
+        DURATION,
+        "How long to ignore a step forward of the system clock by more than max_clock_skew. If "
+        "it is corrected by then, no event fires early; if it was right, events fire this late.",
+        high="1d",
+    )
+    clock_trust_after_ms: int = setting(
+        "1h",
+        DURATION,
+        "Uptime for which a step of the clock, or downtime, must stand before retention, the "
+        "dedup window and expiry delete anything because of it.",
+        high="30d",
     )
     finalize_upgrade_after_ms: int = setting(
         "1d",

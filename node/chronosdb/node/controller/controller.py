@@ -211,7 +211,7 @@ class Controller:
         self._detector.record_heartbeat(node, heartbeat, now_s)
         if self._disks.record(node, heartbeat.disk_ms, now_s):
             self._disk_changed(node, heartbeat.disk_ms, now_s)
-        wall_ms = self._env.clock.now_ms()
+        wall_ms = self._env.clock.system_ms()
         why = self._denial_reason(node, heartbeat)
         lease_ms = 0 if why else min(self._options.lease_ms, round(1000 * self._followed_s()))
         probe = self._disks.wants_probes(now_s)
@@ -415,5 +415,5 @@ class Controller:
             response = self.record_heartbeat(peer, decode(body, Heartbeat))
         except BadMessage as error:
             logger.warning("node %s sent an invalid heartbeat: %s", peer, error)
-            response = HeartbeatResponse(0, self._env.clock.now_ms(), "invalid heartbeat")
+            response = HeartbeatResponse(0, self._env.clock.system_ms(), "invalid heartbeat")
         respond(encode(response))

@@ -183,7 +183,7 @@ class HeartbeatSender:
 
     def _send_heartbeat(self, node: str) -> None:
         clock, unanswered = self._env.clock, self._unanswered.setdefault(node, {})
-        sent_s, sent_ms, lease_s = clock.now_s(), clock.now_ms(), self._options.lease_s
+        sent_s, sent_ms, lease_s = clock.now_s(), clock.system_ms(), self._options.lease_s
         for overdue in [n for n, at_s in unanswered.items() if sent_s - at_s >= lease_s]:
             self._calls.abandon(overdue)
         if len(unanswered) >= _UNANSWERED_MAX:
@@ -215,6 +215,7 @@ class HeartbeatSender:
         middle_ms = sent_ms + round_trip_ms // 2
         self._requested_s.pop(node, None)
         self._readings[node] = ClockReading(response.wall_ms - middle_ms, round_trip_ms // 2 + 1)
+        self._env.clock.hear(node, response.wall_ms, round_trip_ms, self._metadata.view.voters)
         self._take(node, response, sent_s)
 
     def _heartbeat(self, node: str) -> Heartbeat:

@@ -7,6 +7,7 @@ initial voter of a new cluster.
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Iterator
 from hashlib import blake2b
 from typing import Final
@@ -19,9 +20,12 @@ from chronosdb.node.datadir.bootstrap_record import (
     read_bootstrap_record,
     write_bootstrap_record,
 )
-from chronosdb.node.datadir.identity import Identity, load_or_create, read_identity
+from chronosdb.node.datadir.identity import Identity, load_or_create, pin_level, read_identity
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.raft.offline import read_view
 from chronosdb.wal.layout import DataDir, join
+
+logger = logging.getLogger(__name__)
 
 _NAME_CHARS_MAX: Final = 64
 _RESTORED: Final = ".restored-"
@@ -43,6 +47,9 @@ def bootstrap(
     """
     path = bootstrap_record_path(data_dir)
     record = read_bootstrap_record(env.disk, path)
+    is_set_up = record is not None or env.disk.exists(data_dir.identity)
+    if not (is_set_up or _recover_identity(env, data_dir, config)):
+        check_may_found(config)
     if record is None and config.in_cluster:
         # Write this before the identity, or a crash in between would leave a standalone node.
         record = _first_start(env, data_dir, config)
@@ -52,6 +59,41 @@ def bootstrap(
     if problems:
         raise ConfigError(problems)
     return load_or_create(env, data_dir, record.node_id, record.cluster_id), record
+
+
+def check_may_found(config: Config) -> None:
+    """Raise ConfigError if the settings forbid setting up a data directory that is empty."""
+    if config.bootstrap == "never" and not config.join:
+        problem = (
+            f'{config.data_dir} is empty, and bootstrap is "never": check that its volume is mounted.'
+            " To begin without data, start once with --bootstrap all"
+        )
+        raise ConfigError([problem])
+
+
+def is_restored(cluster: str) -> bool:
+    """Tell whether a cluster id is one of `restored_cluster_id`."""
+    return _RESTORED in cluster
+
+
+def _recover_identity(env: Environment, data_dir: DataDir, config: Config) -> bool:
+    """Write a standalone node's lost identity file from its metadata. Return False if it has none."""
+    if not env.disk.exists(join(data_dir.raft, "journal")):
+        return False
+    view = read_view(env.disk, data_dir.raft)
+    if not view.nodes:
+        return False
+    node_id = config.node_id if config.node_id in view.nodes else next(iter(view.nodes))
+    identity = load_or_create(env, data_dir, node_id, config.cluster_name)
+    pin_level(env, data_dir, identity, view.feature_level)
+    logger.warning(
+        "%s was missing, and is written anew for node %s, which the metadata names; the cluster id is"
+        " now %s. Check that no other file was lost",
+        data_dir.identity,
+        node_id,
+        identity.cluster_id,
+    )
+    return True
 
 
 def read_secret(env: Environment, config: Config) -> bytes:

@@ -9,7 +9,7 @@ import msgspec
 from chronosdb.node.configuration.config import Config
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.configuration.worker_addresses import worker_name, worker_number
-from chronosdb.node.datadir.bootstrap import check_name
+from chronosdb.node.datadir.bootstrap import check_may_found, check_name
 from chronosdb.node.datadir.json_file import read_json_file
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.wal import DataDir, Disk
@@ -73,6 +73,7 @@ def load_or_create_workers(env: Environment, config: Config) -> WorkersIdentity:
                 f" start it without workers, or give {config.workers} workers a new data_dir"
             )
             raise ConfigError([problem])
+        check_may_found(config)
         _create(env, config)
     identity = _read(env.disk, data_dir)
     if identity.peers != str(config.peer_listen):

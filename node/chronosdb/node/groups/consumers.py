@@ -374,7 +374,7 @@ class Consumers:
         if start == "latest":
             with suppress(NotFound):  # The group was deleted and is being recreated.
                 created_ms = self._broker.group(partition.id.topic, group).created_ms
-                return max(created_ms, partition.committer.last_ts_ms - _LOOKBACK_MS)
+                return max(created_ms, partition.committer.stamper.last_ms - _LOOKBACK_MS)
         return start
 
     def _members_changed(self, key: GroupKey, group: _Group) -> None:

@@ -212,8 +212,9 @@ async def _page(leader: Partition, position: int, limit: int) -> m.DeadLettersPa
     frame = next(iter(frames)).frame
     next_position = frame.positions.cast("q")[-1] + 1
     more = next_position if open_letters(leader, next_position) else None
+    published = leader.state.times.column_to_clock(frame.published)
     return m.DeadLettersPage(
-        NO_REQUEST, frame.positions, frame.offsets, frame.published, frame.batch, more, since_ms
+        NO_REQUEST, frame.positions, frame.offsets, published, frame.batch, more, since_ms
     )
 
 

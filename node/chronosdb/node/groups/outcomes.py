@@ -120,7 +120,8 @@ class OutcomeReader:
                     if nbytes > _TRACEBACK_BYTES:
                         error = replace(error, traceback="")
                     details = note.reason, *astuple(error), note.counts, note.worker
-                    found[lsn] = FailedAttempt(note.attempt, record.ts_ms, *details)
+                    failed_ms = self._leader.state.times.to_clock(record.ts_ms)
+                    found[lsn] = FailedAttempt(note.attempt, failed_ms, *details)
             return found
 
         return await self._leader.events.in_thread(read) if newest_first else {}

@@ -105,7 +105,8 @@ class Stories:
                 told.append((outcome, lsns[-FAILURES_KEPT:]))
         is_withdrawn = firing.position in leader.state.outcomes.withdrawn
         outcomes = await _explained(reader, told)
-        return m.StoryReply(NO_REQUEST, event, *firing, is_withdrawn, outcomes)
+        fired_ms = leader.state.times.to_clock(firing.fired_ms)
+        return m.StoryReply(NO_REQUEST, event, firing.position, fired_ms, is_withdrawn, outcomes)
 
     async def successors(self, leader: Partition, offset: int, position: int) -> dict[str, int]:
         """Return, by group, the position of an event's last retried dead letter, if it has one."""
@@ -170,7 +171,7 @@ class Stories:
             NO_REQUEST,
             memoryview(columns[0::3].tobytes()),
             memoryview(columns[1::3].tobytes()),
-            memoryview(columns[2::3].tobytes()),
+            leader.state.times.column_to_clock(columns[2::3].tobytes()),
             memoryview(encode_batch(rows)) if rows else empty,
             await _explained(reader, told),
             positions[len(events)] if len(events) < len(positions) else None,
@@ -222,7 +223,11 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
     if (group := leader.state.groups.get(REDRIVE_GROUP)) is None:
         return LetterFound("listed")
     state = settled_state(leader, REDRIVE_GROUP, firing.position, marks)
-    place = leader.id.partition, firing.position, stored.published_at(row)
+    place = (
+        leader.id.partition,
+        firing.position,
+        leader.state.times.to_clock(stored.published_at(row)),
+    )
     name = retry_id(request.letter_id, place, group.since_ms)
     return LetterFound(_LETTER_STATES.get(state, "redriven"), name)
 

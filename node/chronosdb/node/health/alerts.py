@@ -60,6 +60,13 @@ _SYMPTOMS: Final = (
         "Events ran out of delivery attempts.",
     ),
     Alert(
+        "ClockStepped",
+        "increase(chronosdb_clock_steps_total[15m]) > 0",
+        "warning",
+        "0m",
+        "A node's system clock has stepped.",
+    ),
+    Alert(
         "SlowFsync",
         "histogram_quantile(0.99, rate(chronosdb_wal_fsync_seconds_bucket[5m])) > 0.1",
         "warning",

@@ -20,7 +20,7 @@ from chronosdb.raft import NodeState as State
 from chronosdb.sched import TZDATA_RELEASE
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
-from chronosdb.wire.problems import ProblemKind
+from chronosdb.wire.problems import NOTICE, ProblemKind
 
 #: How long a status request waits for unresponsive nodes.
 _WITHIN_MS: Final = 1_500
@@ -143,7 +143,8 @@ class Overview:
         if leader not in reports.readings:
             leader = ""
         shared = [*metadata_problems(voters, leader, reports.readings), *node_problems(nodes)]
-        local = [problem for one in reports.readings.values() for problem in one.problems]
+        reported = [problem for one in reports.readings.values() for problem in one.problems]
+        local = [one for one in reported if one.severity != NOTICE]
         return m.ClusterState(
             cluster_id=self._cluster_id,
             answered_by=self._node_id,
@@ -154,6 +155,7 @@ class Overview:
             behind=survey.affected[ProblemKind.UNDER_REPLICATED],
             moving=survey.moving,
             problems=worst_first([*shared, *bounded(survey.problems), *local]),
+            notices=[one for one in reported if one.severity == NOTICE],
         )
 
     async def _serve(self, _peer: str, request: f.ReadNode) -> f.NodeReading:

@@ -44,4 +44,6 @@ class QuarantineMonitor:
         env = self._env
         while True:
             await trio.sleep(_EXPIRY_INTERVAL_S)
-            await env.threads.run(expire_tails, env.disk, self._partitions, env.clock.now_ms())
+            await env.threads.run(
+                expire_tails, env.disk, self._partitions, env.clock.retention_ms()
+            )

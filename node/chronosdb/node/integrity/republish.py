@@ -15,6 +15,7 @@ from chronosdb.client import Client
 from chronosdb.client.meta import decode_meta
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
+from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.views.outbox import Outbox
 from chronosdb.node.partition.views.producers import Producers
@@ -75,6 +76,7 @@ class Republisher:
         """
         self._read_changes()
         self._read_transactions()
+        times = LogTime.of_log(self._log)
         unmatched = set(self._changes)
         # A change names an offset; the id of an older event is further back in the log.
         reaches_back = any(offset < self._start.offset for offset in unmatched)
@@ -96,7 +98,7 @@ class Republisher:
                         await self._restore_letter(event)
                     elif batch.message_id(index) in self._newest:
                         await self._publish(events)
-                        await self._replace(event, record.ts_ms)
+                        await self._replace(event, times.to_clock(record.ts_ms))
                         events = []
                     else:
                         events.append(event)

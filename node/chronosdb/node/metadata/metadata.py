@@ -23,6 +23,7 @@ from chronosdb.node.datadir.bootstrap_record import BootstrapRecord
 from chronosdb.node.metadata import forwarding
 from chronosdb.node.metadata.barriers import Barriers
 from chronosdb.node.metadata.feature_gate import require_level
+from chronosdb.node.metadata.founding import Founding
 from chronosdb.node.metadata.raft_channel import RaftChannel
 from chronosdb.node.peers.discovery import PeerDiscovery
 from chronosdb.node.peers.membership import PeerInfo, peers_of, read_peer_list, write_peer_list
@@ -101,6 +102,8 @@ class Cluster:
     named: Mapping[str, str] = field(default_factory=dict)
     #: Whether the nodes are the workers of one supervisor, which cannot be replaced singly.
     of_workers: bool = False
+    #: None for workers, which share one volume.
+    founding: Founding | None = None
 
 
 class RaftGuard(Protocol):
@@ -171,6 +174,8 @@ class Metadata:
         #: Set and replaced after each tick.
         self._ticked = trio.Event()
         self._stopped = False
+        #: Until `Founding` allows it, the replica gets no message, so that it casts no vote.
+        self._is_held = cluster is not None and cluster.founding is not None
         self._changed = trio.Event()
         #: The view and the leader when `changed` was last set.
         self._shown: tuple[ClusterView, str | None] = (self._replica.view, None)
@@ -273,12 +278,23 @@ class Metadata:
         async with trio.open_nursery() as nursery:
             await nursery.start(self._cluster.calls.run)
             await nursery.start(self._cluster.peers.run, self._cluster.listeners)
+            if self._cluster.founding is not None:
+                await self._wait_to_found(self._cluster.founding)
             nursery.start_soon(self._enroll, self._cluster.bootstrap_record)
             discovery = PeerDiscovery(
                 self._cluster.calls, lambda: self._members, self._add_discovered
             )
             nursery.start_soon(discovery.run, self._is_lost)
             await self._drive(task_status)
+
+    async def _wait_to_found(self, founding: Founding) -> None:
+        try:
+            await founding.wait(is_empty=not self._replica.term)
+        except BaseException:
+            self._stopped = True
+            self._replica.close()
+            raise
+        self._is_held = False
 
     def _is_lost(self) -> bool:
         """Return whether this node lacks contact with a Raft leader, or has not caught up yet."""
@@ -331,6 +347,8 @@ class Metadata:
         if self._cluster is not None:
             self._commit_initial_voters()
             if self._cluster.peers.removal_error is not None:
+                if self._cluster.founding is not None:
+                    self._cluster.founding.note_refusal()
                 raise self._cluster.peers.removal_error
 
     def _applied_now(self) -> _Applied:
@@ -515,7 +533,8 @@ class Metadata:
 
     def _request(self, command: Command) -> Request:
         self._seq += 1
-        return Request(self._client_id, self._seq, self._env.clock.now_ms(), command)
+        clock = self._env.clock
+        return Request(self._client_id, self._seq, clock.now_ms() if clock.is_known else 0, command)
 
     async def _outcome_of(self, request: Request, *, as_leader: bool) -> Outcome:
         """Retry a metadata request until it is known to be applied or rejected (clusters only)."""
@@ -561,7 +580,9 @@ class Metadata:
     async def _serve_submit(self, _peer: str, body: bytes) -> bytes:
         """Submit a command that a follower forwarded, with this node's timestamp."""
         try:
-            request = replace(decode(body), ts_ms=self._env.clock.now_ms())
+            request = decode(body)
+            if self._env.clock.is_known:
+                request = replace(request, ts_ms=self._env.clock.now_ms())
         except RaftError as error:
             return forwarding.pack(RefusedError(str(error)), 0)
         outcome = await self._submit_here(request)
@@ -636,7 +657,7 @@ class Metadata:
         self._cluster.peers.set_peers(members)
 
     def _deliver(self, peer: str, message: Message) -> None:
-        if not self._stopped:
+        if not (self._stopped or self._is_held):
             self._replica.deliver(peer, message)
             self._wake.set()
 

@@ -73,10 +73,12 @@ class Reading:
             self.paused += progress.is_paused
         self.unrelayed += partition.state.outbox.backlog
         if (oldest := partition.state.outbox.oldest) is not None:
-            self.unrelayed_ms = max(self.unrelayed_ms, now_ms - oldest.ts_ms)
+            self.unrelayed_ms = max(
+                self.unrelayed_ms, now_ms - partition.state.times.to_clock(oldest.ts_ms)
+            )
         unsaved = partition.state.applied_lsn - partition.state.saved_lsn
         self.checkpoint_lag_bytes = max(self.checkpoint_lag_bytes, unsaved)
-        self.log_ahead_ms = max(self.log_ahead_ms, partition.state.applied_ms - now_ms)
+        self.log_ahead_ms = max(self.log_ahead_ms, partition.state.applied_clock_ms - now_ms)
         self.wheel_timers += len(timers.wheel)
         self.wheel_bytes += timers.wheel.nbytes
         self.log_bytes += partition.log_bytes

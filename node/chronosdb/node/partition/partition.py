@@ -180,8 +180,8 @@ class Partition:
 
     @property
     def now_ms(self) -> int:
-        """The log's time: the node's clock, unless that is behind the last record."""
-        return max(self._clock.now_ms(), self._log.last_ts_ms)
+        """The node's time, unless that is behind the last record."""
+        return max(self._clock.now_ms(), self.committer.stamper.last_ms)
 
     @property
     def log_bytes(self) -> int:
@@ -373,6 +373,7 @@ class Partition:
         end = self.committer.end_position
         if isinstance(start, str):
             return self.state.first_position if start == "earliest" else end
+        start = self.state.times.to_log(start)
         if (kept := self.state.kept.first_since(start)) is not None:
             return kept[0]
         record = first_since(self._log, start)

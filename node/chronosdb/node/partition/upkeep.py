@@ -30,4 +30,4 @@ def upkeep(
     delay_ms = options.erasure_delay_ms
     remover = Remover(env, state, loop=loop, lock=lock, save=save, delay_ms=delay_ms, name=name)
     chores = KeyIndexer(env.threads, state, name), remover
-    return Indexer(env.threads, state.index, reads.indexers, name, chores)
+    return Indexer(env.threads, state.index, reads.indexers, name, chores, times=state.times)

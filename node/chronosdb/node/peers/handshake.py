@@ -70,6 +70,10 @@ class Refused(Exception):
         self.proven = proven
 
 
+class Displaced(Refused):
+    """An authenticated peer knows this node by another data directory."""
+
+
 class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     """The first handshake frame, in which the connecting node identifies itself."""
 
@@ -81,6 +85,8 @@ class Hello(msgspec.Struct, frozen=True, array_like=True, tag="hello"):
     nonce: _Nonce
     #: The highest feature level that the sender supports. The first release omits it.
     level: _Level = 0
+    #: The directory id under which the receiver is enrolled; empty if the sender knows none.
+    expected: _Id = ""
 
 
 class Challenge(msgspec.Struct, frozen=True, array_like=True, tag="challenge"):
@@ -148,12 +154,19 @@ class OutboundHandshake:
     """The dialler's side of one handshake."""
 
     def __init__(
-        self, me: LocalNode, receiver: str, validator: PeerValidator, nonce: bytes
+        self,
+        me: LocalNode,
+        receiver: str,
+        validator: PeerValidator,
+        nonce: bytes,
+        expected: str = "",
     ) -> None:
         self._me = me
         self._receiver = receiver
         self._validator = validator
-        hello = Hello(PROTOCOL, me.cluster_id, me.node_id, receiver, me.birth, nonce, me.level)
+        hello = Hello(
+            PROTOCOL, me.cluster_id, me.node_id, receiver, me.birth, nonce, me.level, expected
+        )
         #: The first frame to send.
         self.hello = msgspec.msgpack.encode(hello)
         self._transcript = b""
@@ -199,7 +212,13 @@ class OutboundHandshake:
 class InboundHandshake:
     """The acceptor's side of one handshake."""
 
-    def __init__(self, me: LocalNode, validator: PeerValidator, nonce: bytes) -> None:
+    def __init__(
+        self, me: LocalNode, validator: PeerValidator, nonce: bytes, *, is_alone: bool = False
+    ) -> None:
+        """Prepare a handshake. A node that `is_alone` also heeds a cluster with another id."""
+        self._is_alone = is_alone
+        #: The cluster that expects another data directory here, if any.
+        self._claimant: str | None = None
         self._me = me
         self._validator = validator
         self._nonce = nonce
@@ -217,6 +236,8 @@ class InboundHandshake:
             BadFrame: the frame is malformed.
         """
         hello = _decoded(frame, _HELLO)
+        if hello.expected not in {"", self._me.birth}:
+            self._claimant = hello.cluster_id
         found = self._hello_problem(hello)
         if found is not None:
             raise _rejection(*found)
@@ -240,6 +261,13 @@ class InboundHandshake:
                 " including any byte order mark",
             )
         found = self._validator.check_peer(self.peer, self._directory_id, self._level)
+        # A node that this one has replaced or removed has no say.
+        if self._claimant and (found is None or found[0] is Refusal.UNKNOWN):
+            text = (
+                f"node {self.peer} of cluster {self._claimant} knows node {self._me.node_id} by"
+                " another data directory: mount its volume, or add it under another name"
+            )
+            raise Displaced(Refusal.ADDRESS, text, answer=self._verdict(Refusal.ADDRESS, text))
         if found is not None:
             refusal, text = found
             raise Refused(refusal, text, answer=self._verdict(refusal, text), proven=True)
@@ -249,7 +277,7 @@ class InboundHandshake:
         me = self._me
         if hello.protocol != PROTOCOL:
             return Refusal.PROTOCOL, f"expected protocol {PROTOCOL}, got {hello.protocol}"
-        if hello.cluster_id != me.cluster_id:
+        if hello.cluster_id != me.cluster_id and not (self._is_alone and self._claimant):
             return Refusal.CLUSTER, f"this is cluster {me.cluster_id}, not {hello.cluster_id}"
         if hello.receiver != me.node_id:
             return Refusal.ADDRESS, f"wrong peer address: this is node {me.node_id}"

@@ -19,9 +19,9 @@ from chronosdb.node.peers.handshake import (
     Keys,
     LocalNode,
     OutboundHandshake,
-    PeerValidator,
     Refused,
 )
+from chronosdb.node.peers.membership import PeerList
 from chronosdb.node.peers.outbox import Outbox
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.addresses import split_address
@@ -38,6 +38,8 @@ _PING_S: Final = 1.0
 _PING_TIMEOUT_S: Final = 3.5
 _BACKOFF_MIN_S: Final = 0.05
 _BACKOFF_MAX_S: Final = 1.0
+#: Within this time, a peer that finds a port closed dials it at least twice.
+REDIAL_S: Final = 2 * _BACKOFF_MAX_S
 #: A connection that lasted this long resets the reconnect backoff.
 _STABLE_S: Final = 2.0
 
@@ -49,7 +51,7 @@ class LinkContext:
     me: LocalNode
     #: Peer addresses given at startup, which may be newer than the stored ones.
     configured_addresses: Mapping[str, str]
-    validator: PeerValidator
+    validator: PeerList
     network: Network
     random: Callable[[], float]
     random_bytes: Callable[[int], bytes]
@@ -133,8 +135,9 @@ class Link:
 
     async def _handshake(self, stream: trio.abc.Stream, reader: FrameReader) -> Keys:
         context = self._context
+        expected = context.validator.directory_id(self._peer)
         handshake = OutboundHandshake(
-            context.me, self._peer, context.validator, nonce(context.random_bytes)
+            context.me, self._peer, context.validator, nonce(context.random_bytes), expected
         )
         await stream.send_all(framed(handshake.hello))
         proof = handshake.prove(await read_frame(stream, reader))

@@ -18,6 +18,7 @@ import trio
 
 from chronosdb.node.peers.frames import BadFrame, Channel, FrameReader, Opener, Sealer, framed
 from chronosdb.node.peers.handshake import (
+    Displaced,
     InboundHandshake,
     Keys,
     LocalNode,
@@ -61,6 +62,9 @@ class ListenerContext:
     handlers: dict[int, Handler]
     #: Called for each new authenticated connection, before its first frame is delivered.
     on_connected: Callable[[str], None]
+    #: See `InboundHandshake` and `Displaced`.
+    is_alone: Callable[[], bool]
+    on_displaced: Callable[[Displaced], None]
 
 
 class Listener:
@@ -98,13 +102,16 @@ class Listener:
 
     async def _authenticate_and_serve(self, stream: Stream) -> None:
         reader = FrameReader()
+        context = self._context
         handshake = InboundHandshake(
-            self._context.me, self._context.validator, nonce(self._context.random_bytes)
+            context.me, context.validator, nonce(context.random_bytes), is_alone=context.is_alone()
         )
         keys = None
         try:
             with self._handshake_slot(), trio.fail_after(_HANDSHAKE_S):
                 keys = await _handshake(stream, reader, handshake)
+        except Displaced as displaced:
+            context.on_displaced(displaced)
         except Refused as refused:
             logger.warning("refused peer %s: %s", handshake.peer or "unknown", refused)
         if keys is not None:

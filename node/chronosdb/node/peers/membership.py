@@ -36,6 +36,10 @@ class PeerList(PeerValidator):
         #: The feature level that each peer supported at its last handshake.
         self.levels: dict[str, int] = {}
 
+    def directory_id(self, node: str) -> str:
+        """Return the id of the data directory that a peer has enrolled with, or "" if unknown."""
+        return self.members[node].birth if node in self.members else ""
+
     def is_outdated(self, node: str) -> bool:
         """Return whether a peer last ran a version that is too old for the cluster."""
         return self.levels.get(node, self.required_level) < self.required_level

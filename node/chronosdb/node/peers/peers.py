@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping
 
 import trio
 
-from chronosdb.node.peers.handshake import LocalNode, Refusal, Refused
+from chronosdb.node.datadir.bootstrap import is_restored
+from chronosdb.node.peers.handshake import Displaced, LocalNode, Refusal, Refused
 from chronosdb.node.peers.link import Link, LinkContext
 from chronosdb.node.peers.listener import Handler, Listener, ListenerContext
 from chronosdb.node.peers.membership import PeerInfo, PeerList
@@ -36,7 +37,15 @@ class Peers:
         self._inbound_watchers: list[Callable[[str], None]] = []
         self._removal_error: RemovedFromCluster | None = None
         self._listener = Listener(
-            ListenerContext(me, self._peer_list, random.randbytes, self._handlers, self._on_inbound)
+            ListenerContext(
+                me,
+                self._peer_list,
+                random.randbytes,
+                self._handlers,
+                self._on_inbound,
+                self._is_alone,
+                self._displaced,
+            )
         )
         self._context = LinkContext(
             me,
@@ -143,6 +152,16 @@ class Peers:
     def _on_inbound(self, peer: str) -> None:
         for on_connected in self._inbound_watchers:
             on_connected(peer)
+
+    def _is_alone(self) -> bool:
+        """Tell whether this node has founded a cluster that no other has joined.
+
+        Its volume may be missing, and the cluster id with it. A restored node is new on purpose.
+        """
+        return not self._peer_list.members and not is_restored(self._me.cluster_id)
+
+    def _displaced(self, error: Displaced) -> None:
+        self._removal_error = RemovedFromCluster(str(error))
 
     def _refused(self, peer: str, refused: Refused) -> None:
         """Stop this node if an authenticated peer rejects it for good; ignore other refusals."""

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec.structs import replace
+
 from chronosdb.node.partition.history import History
 from chronosdb.node.replay.cancel_scan import CancelScan
 from chronosdb.node.replay.compacted_scan import CompactedScan
@@ -31,6 +33,7 @@ def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayP
             "a replay by 'scheduled' cannot follow new events, as one may be due before the"
             " last one sent; follow by 'published' or 'fired'"
         )
+    request = _in_log_time(history, request)
     until, place = _cut(history, request), request.place
     name = f"partition {request.partition} of topic {request.topic!r}"
     if place is not None and place.topic not in {0, topic_id}:
@@ -58,6 +61,7 @@ def first_place(history: History, request: m.Replay, topic_id: int) -> m.ReplayP
 
 def scan_from(history: History, request: m.Replay, place: m.ReplayPlace) -> Scan:
     """Create the scan that lists events in the requested order, from the given starting point."""
+    request = _in_log_time(history, request)
     span = Span(
         MIN_TIME_MS if request.start is None else request.start,
         UNBOUNDED if request.end is None else request.end,
@@ -92,8 +96,22 @@ def deleted_error(history: History, name: str) -> NotFound:
     return NotFound(
         f"{name} is stored from offset {oldest.offset} and position {oldest.position} on; older data"
         " has been deleted: begin there, or without a start",
-        details={"offset": oldest.offset, "position": oldest.position, "ts_ms": oldest.ts_ms},
+        details={
+            "offset": oldest.offset,
+            "position": oldest.position,
+            "ts_ms": history.state.times.to_clock(oldest.ts_ms),
+        },
     )
+
+
+def _in_log_time(history: History, request: m.Replay) -> m.Replay:
+    """Convert the bounds of a replay by the time of its records."""
+    if request.by in {"offset", "scheduled"}:
+        return request
+    to_log = history.state.times.to_log
+    start = None if request.start is None else to_log(request.start)
+    end = None if request.end is None else to_log(request.end)
+    return replace(request, start=start, end=end)
 
 
 def _cut(history: History, request: m.Replay) -> int:

@@ -304,11 +304,11 @@ def _frame(stream: int, history: History, rows: Rows, page: Selection) -> m.Repl
     positions = fired = b""
     if rows.positions is not None and rows.fired_ms is not None:
         positions = rows.positions[chosen].tobytes()
-        fired = rows.fired_ms[chosen].tobytes()
+        fired = history.state.times.all_to_clock(rows.fired_ms[chosen]).tobytes()
     return m.Replayed(
         stream,
         memoryview(offsets.tobytes()),
-        memoryview(page.events.published_ms.tobytes()),
+        memoryview(history.state.times.all_to_clock(page.events.published_ms).tobytes()),
         memoryview(positions),
         memoryview(fired),
         memoryview(batch.blob),

@@ -437,7 +437,7 @@ class Follower:
         """Drop obsolete timers and expire old deduplication entries before a checkpoint."""
         state = self._opened.state
         state.timers.sweep(self._env.clock.now_ms())
-        state.slide_window(state.applied_ms, self._plan.options.dedup_window_ms)
+        state.slide_window(state.applied_clock_ms, self._plan.options.dedup_window_ms)
 
 
 def _drop(log: Log, carried: CarryIndex, gone: ObsoleteEntries, lsn: int) -> None:

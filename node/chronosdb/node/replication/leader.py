@@ -32,6 +32,8 @@ from chronosdb.wire.errors import ChronosError, NotLeader
 
 logger = logging.getLogger(__name__)
 
+#: How often a leader that was elected during its node's start looks whether the time is known.
+_CLOCK_POLL_S: Final = 0.02
 T = TypeVar("T")
 
 #: Time for a transfer target to catch up, and again for its election.
@@ -239,6 +241,9 @@ class Leadership(Replication, LeaderEpoch):
         Raises:
             _Deposed: the leadership ended meanwhile.
         """
+        while not self._plan.env.clock.is_known:
+            await trio.sleep(_CLOCK_POLL_S)
+            self._check()
         begin_lsn = self.log.end_lsn
         self._isr.begin(begin_lsn)
         try:

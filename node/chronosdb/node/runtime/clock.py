@@ -1,15 +1,15 @@
-"""The wall clock, and the only way to wait for a wall-clock time.
+"""The node's time, and the only way to wait for it. `timekeeper.py` derives it from the system clock.
 
-Only the wall clock decides when an event fires (never early, guarantee I3), but waits use the
-monotonic clock, which cannot be stepped. When the two diverge, after a clock step or a host
-suspend, every waiter wakes and rechecks the wall clock. A step forward therefore fires events at
-once, and a step back only lengthens the wait (guarantee I17).
+Only that time decides when an event fires (never early, guarantee I3), but waits use the monotonic
+clock, which cannot be stepped. When the two diverge, after a clock step or a host suspend, every
+waiter wakes and rechecks the time. A step back therefore only lengthens the wait (guarantee I17).
 """
 
 from __future__ import annotations
 
+import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from math import inf, isfinite
 from typing import Final
 
@@ -18,50 +18,114 @@ import trio
 from chronosdb.node.runtime.driver import Turn, current_driver
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
+from chronosdb.node.runtime.timekeeper import SavedTime, Timekeeper, TimeOptions, Vote
 
 _CHECK_EVERY_S: Final = 0.5
 _STEP_NS: Final = 5_000_000
 #: Longer waits get no timer: `watch` wakes them this long before they end. Spans two check
 #: intervals.
 _SOON_MS: Final = 1000
-#: A step forward up to this size may be time that really passed, as on a suspended host.
-CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
+#: A reading within this of the last one cannot hide a step, and is not compared with steady time.
+_UNCHECKED_MS: Final = 100
+#: A comparison is repeated if it took longer, because the process was interrupted.
+_COMPARISON_NS: Final = 2_000_000
+_COMPARISONS_MAX: Final = 8
+_FOREVER_NS: Final = 2**96
+#: Unlike Linux's monotonic clock, these count a suspend.
+_STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+
+
+def system_clock() -> Clock:
+    """Return the clock of a real node."""
+    return Clock(time.time_ns, lambda: time.clock_gettime_ns(_STEADY_CLOCK))
 
 
 class Clock:
     """Wall time from `wall_ns`, a source of nanoseconds since the epoch.
 
-    Production uses `time.time_ns`; simulations use trio's clock plus drift and steps.
+    Simulations use trio's clock plus drift and steps. `steady_ns` is trio's clock by default. Until
+    `guard` is called, every reading is believed. Any thread may read the time.
     """
 
-    def __init__(self, wall_ns: Callable[[], int] = time.time_ns) -> None:
+    def __init__(
+        self, wall_ns: Callable[[], int] = time.time_ns, steady_ns: Callable[[], int] | None = None
+    ) -> None:
         self._wall_ns = wall_ns
+        self._steady_ns = steady_ns
+        #: Changed only under `_lock`.
+        self.keeper: Timekeeper | None = None
+        self._lock = threading.Lock()
+        #: The readings of `wall_ns` that are the node's time without a further check.
+        self._unchecked = -_FOREVER_NS, _FOREVER_NS
+        #: See `Timekeeper.floor_ms`. A record that was stamped earlier would soon look old.
+        self.floor_ms = 0
         self._driver = current_driver()
         #: Returns what `trio.current_time` does, at a fraction of its cost under a driver.
         self.now_s = self._driver.current_time if self._driver else trio.current_time
         #: Each timed waiter's signal, with the wall time at which `watch` must wake it.
         self._waiting: dict[Signal, float] = {}
-        #: Called when `watch` has seen the clock step.
+        #: Called when `watch` has seen the time jump, or a jump become trusted.
         self.on_step: list[Callable[[], None]] = []
         #: Whether `watch` is running.
         self._watched = False
-        #: Wall time minus monotonic time when `watch` began.
-        self._first_offset_ns: int | None = None
+
+    def guard(self, options: TimeOptions, saved: SavedTime | None) -> None:
+        """Stop believing every reading."""
+        if self._steady_ns is None:
+            trio_s = trio.lowlevel.current_clock().current_time
+            self._steady_ns = lambda: round(trio_s() * 1e6) * 1000
+        steady_ns, wall_ns = self._read_both()
+        offset_ms = (wall_ns - steady_ns) // 1_000_000
+        self.keeper = Timekeeper(options, saved, steady_ns // 1_000_000, offset_ms)
+        self._checked_ns()
+
+    @property
+    def is_known(self) -> bool:
+        """Whether the time may be acted on. A cluster's node must first hear the voters' clocks."""
+        return self.keeper is None or self.keeper.is_known
 
     def now_ms(self) -> int:
         """Return the Unix time in milliseconds, rounded down so that no event fires early."""
+        wall_ns = self._wall_ns()  # This repeats `_now_ns`, to save the hottest path a call.
+        start_ns, stop_ns = self._unchecked
+        return (wall_ns if start_ns <= wall_ns < stop_ns else self._checked_ns()) // 1_000_000
+
+    def system_ms(self) -> int:
+        """Return what the system clock says, which is only for comparing clocks."""
         return self._wall_ns() // 1_000_000
 
-    def credible_ms(self) -> int:
-        """Return the wall time in ms, ignoring a large forward jump of the system clock.
-
-        Retention uses this time, so that a misconfigured clock does not delete data early.
-        """
+    def trusted_ms(self) -> int:
+        """Return a time that has certainly come, for decisions that cannot be undone."""
         now_ms = self.now_ms()
-        if self._first_offset_ns is None:
+        if self.keeper is None:
             return now_ms
-        steady_ms = self._first_offset_ns // 1_000_000 + self.monotonic_ms()
-        return steady_ms if now_ms > steady_ms + CREDIBLE_STEP_MS else now_ms
+        return now_ms - self.keeper.untrusted_ms if self.keeper.is_known else 0
+
+    def credible_ms(self) -> int:
+        """Return the time, ignoring a jump of months since the start, however long it has stood."""
+        return self.now_ms() - (self.keeper.incredible_ms if self.keeper else 0)
+
+    def retention_ms(self, has_space: Callable[[], bool] = lambda: True) -> int:
+        """Return the time by which stored data ages. A full disk cannot wait for trusted time."""
+        credible_ms = self.credible_ms()
+        trusted_ms = self.trusted_ms()
+        is_lagging = trusted_ms < credible_ms
+        return trusted_ms if is_lagging and (not self.is_known or has_space()) else credible_ms
+
+    def refutes(self, stamp_ms: int, created_ms: int) -> bool:
+        """Tell whether a stored time in the future is wrong; see `Timekeeper.refutes`."""
+        return self.keeper is not None and self.keeper.refutes(stamp_ms, created_ms)
+
+    def hear(self, voter: str, system_ms: int, round_trip_ms: int, voters: Collection[str]) -> None:
+        """Take the system clock of a voter, from a response that has just arrived."""
+        if self.keeper is None or self.keeper.follows_system:
+            return
+        steady_ms = self._read_both()[0] // 1_000_000
+        asked_ms = steady_ms - round_trip_ms
+        vote = Vote(system_ms - steady_ms, system_ms - asked_ms)
+        with self._lock:
+            self.keeper.vote(voter, vote, asked_ms, voters)
+        self._checked_ns()
 
     def monotonic_ms(self) -> int:
         """Return milliseconds on the monotonic clock, which clock steps do not affect."""
@@ -75,7 +139,7 @@ class Clock:
         if until_ms is None or signal.raised:
             await signal.wait()
             return
-        left_s = (until_ms * 1_000_000 - self._wall_ns()) / 1e9
+        left_s = (until_ms * 1_000_000 - self._now_ns()) / 1e9
         if left_s <= 0:
             await trio.lowlevel.checkpoint()
             return
@@ -96,7 +160,7 @@ class Clock:
         A driver calls it after anything has happened, so `wake` then just stays raised.
         """
         if self._driver is not None:
-            await self._driver.drive(turn, self._wall_ns)
+            await self._driver.drive(turn, self._now_ns)
         while True:
             wake.raised = True
             due_ms = turn()
@@ -112,14 +176,18 @@ class Clock:
 
         If the system clock jumps, wake all waiting tasks so that they recheck the time.
         """
-        offset = self._first_offset_ns = self._offset_ns()
+        offset = self._offset_ns()
+        changes = 0
         self._watched = True
         try:
             while True:
                 await wait_until(next_tick_s(_CHECK_EVERY_S))
                 now_ms: float = self.now_ms()
-                if abs(self._offset_ns() - offset) > _STEP_NS:
+                changes_now = self.keeper.changes if self.keeper else 0
+                # A step and its correction may both fall between two checks.
+                if abs(self._offset_ns() - offset) > _STEP_NS or changes_now != changes:
                     offset = self._offset_ns()
+                    changes = changes_now
                     for stepped in self.on_step:
                         stepped()
                     now_ms = inf
@@ -129,4 +197,35 @@ class Clock:
             self._watched = False
 
     def _offset_ns(self) -> int:
-        return self._wall_ns() - int(trio.current_time() * 1e9)
+        return self._now_ns() - int(trio.current_time() * 1e9)
+
+    def _now_ns(self) -> int:
+        wall_ns = self._wall_ns()
+        start_ns, stop_ns = self._unchecked
+        return wall_ns if start_ns <= wall_ns < stop_ns else self._checked_ns()
+
+    def _checked_ns(self) -> int:
+        """Show the timekeeper a reading, and return the time that it decides on."""
+        keeper = self.keeper
+        assert keeper is not None
+        with self._lock:
+            steady_ns, wall_ns = self._read_both()
+            keeper.observe(steady_ns // 1_000_000, (wall_ns - steady_ns) // 1_000_000)
+            self.floor_ms = keeper.floor_ms
+            if not keeper.follows_system:
+                self._unchecked = 0, 0
+                return steady_ns + keeper.offset_ms * 1_000_000
+            span_ms = min(_UNCHECKED_MS, keeper.options.max_skew_ms)
+            self._unchecked = wall_ns, wall_ns + span_ms * 1_000_000
+            return wall_ns
+
+    def _read_both(self) -> tuple[int, int]:
+        """Read steady time and the system clock at one moment."""
+        assert self._steady_ns is not None
+        for _ in range(_COMPARISONS_MAX):
+            before_ns = self._steady_ns()
+            wall_ns = self._wall_ns()
+            steady_ns = self._steady_ns()
+            if steady_ns - before_ns <= _COMPARISON_NS:
+                break
+        return steady_ns, wall_ns

@@ -22,7 +22,7 @@ from typing_extensions import override
 
 from chronosdb import wal
 from chronosdb.node.runtime.async_fsync import OnSynced
-from chronosdb.node.runtime.clock import Clock
+from chronosdb.node.runtime.clock import Clock, system_clock
 from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
 from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
 from chronosdb.node.runtime.threads import WorkerThreads
@@ -181,7 +181,7 @@ def _stop_recording_crashes(path: str) -> None:
 class Environment:
     """A node's access to the outside world. The defaults are the real implementations."""
 
-    clock: Clock = field(default_factory=Clock)
+    clock: Clock = field(default_factory=system_clock)
     disk: Disk = field(default_factory=_os_disk)
     threads: Threads = field(default_factory=WorkerThreads)
     network: Network = field(default_factory=TcpNetwork)

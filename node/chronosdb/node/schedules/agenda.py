@@ -94,7 +94,9 @@ class Agenda:
             self._wait(before.name, None)
         elif info.paused:
             self._wait(info.name, None)
-        elif before is None or before.generation != info.generation:
+        elif (
+            before is None or before.generation != info.generation or info.done_ms < before.done_ms
+        ):
             self._wait(info.name, _first(info))
         else:
             plan = self._near.get(info.name)

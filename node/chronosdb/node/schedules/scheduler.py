@@ -34,6 +34,7 @@ from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.schedules.agenda import STEP, Agenda
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.overlap import Overlaps
+from chronosdb.node.schedules.rewinding import rewind
 from chronosdb.node.schedules.schedule import Plan, row_bytes
 from chronosdb.node.schedules.sender import Sender
 from chronosdb.raft import AdvanceSchedules, ScheduleInfo
@@ -99,6 +100,8 @@ class Scheduler:
         self.is_allowed: Callable[[ScheduleInfo], bool] = lambda _info: True
         #: Start time of the leadership for which `on_elected` has run.
         self._elected_s = -1.0
+        #: The clock's `changes` and the feature level when progress was last compared with the time.
+        self._rewound_for: tuple[int, int] | None = None
         self._was_leader = False
         self._woken_for = metadata.view.schedules
         self._wake = Signal()
@@ -106,6 +109,7 @@ class Scheduler:
 
     async def run(self) -> None:
         """Publish events whenever this node is the active scheduler, until stopped."""
+        self._env.clock.on_step.append(self.wake)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._leadership.follow, self._wake_if_changed)
             while not self._stopping:
@@ -195,7 +199,9 @@ class Scheduler:
     async def _round(self) -> int | None:
         """Publish the upcoming occurrences; return when the scheduler must next run, if ever."""
         since_s, clock = self._leadership.since_s, self._env.clock
-        if since_s == self._elected_s and not await self._agenda.near(clock.now_ms()):
+        occasion = clock.keeper.changes if clock.keeper else 0, self._metadata.view.feature_level
+        is_routine = since_s == self._elected_s and occasion == self._rewound_for
+        if is_routine and not await self._agenda.near(clock.now_ms()):
             return self._agenda.wake_ms()
         async with self.changing:
             while self._changes:
@@ -203,6 +209,9 @@ class Scheduler:
             now_ms = clock.now_ms()
             try:
                 await self._leadership.catch_up()
+                if not is_routine:
+                    await rewind(clock, self._metadata)
+                    self._rewound_for = occasion
                 if since_s != self._elected_s:
                     await self.refresh()
                     await self.on_elected()

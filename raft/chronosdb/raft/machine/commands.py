@@ -274,6 +274,16 @@ class DeleteSchedule:
 
 
 @dataclass(frozen=True, slots=True)
+class RewindSchedules:
+    """Take back the progress that schedules have made under a clock that was ahead.
+
+    `marks` is as in `AdvanceSchedules`. A schedule that was put after its mark counts as put then.
+    """
+
+    marks: Settings
+
+
+@dataclass(frozen=True, slots=True)
 class AdvanceSchedules:
     """Record how far each recurring schedule has published its events.
 
@@ -344,6 +354,7 @@ ScheduleCommand: TypeAlias = (
     | ResumeSchedule
     | DeleteSchedule
     | AdvanceSchedules
+    | RewindSchedules
     | RecordRuns
     | PutOwnedSchedule
     | ResumeOwnedSchedule

@@ -41,6 +41,7 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     commands.PutOwnedSchedule: FeatureLevel.V1,
     commands.RecordRuns: FeatureLevel.V2,
     commands.ResumeOwnedSchedule: FeatureLevel.V1,
+    commands.RewindSchedules: FeatureLevel.V4,
     commands.SwapAccount: FeatureLevel.V1,
     commands.SwapWebhook: FeatureLevel.V2,
     commands.UpdateGroup: FeatureLevel.V2,

@@ -19,6 +19,7 @@ from chronosdb.raft.machine.commands import (
     RecordRuns,
     ResumeOwnedSchedule,
     ResumeSchedule,
+    RewindSchedules,
     ScheduleCommand,
 )
 from chronosdb.raft.machine.features import FeatureLevel
@@ -57,6 +58,8 @@ class Schedules:
                 return self._delete(command)
             case AdvanceSchedules():
                 return self._advance(command)
+            case RewindSchedules():
+                return self._rewind(command)
             case RecordRuns():
                 return self._record_runs(command)
         assert_never(command)
@@ -136,6 +139,14 @@ class Schedules:
             # Ignore progress that is outdated or belongs to another generation.
             if known and str(known.generation) == generation and done_ms > known.done_ms:
                 self._keep(known._replace(done_ms=done_ms))
+        return Result(Status.OK)
+
+    def _rewind(self, c: RewindSchedules) -> Result:
+        for mark, done_ms in c.marks.items():
+            name, _, generation = mark.rpartition("/")
+            known = self._schedules.get(name)
+            if known and str(known.generation) == generation and 0 <= done_ms < known.done_ms:
+                self._keep(known._replace(done_ms=done_ms, put_ms=min(known.put_ms, done_ms)))
         return Result(Status.OK)
 
     def _record_runs(self, c: RecordRuns) -> Result:

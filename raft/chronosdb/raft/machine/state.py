@@ -38,7 +38,7 @@ from chronosdb.raft.machine.commands import (
     UpdateTopic,
 )
 from chronosdb.raft.machine.encoding import decode
-from chronosdb.raft.machine.features import LEVEL_SETTING
+from chronosdb.raft.machine.features import LEVEL_SETTING, FeatureLevel
 from chronosdb.raft.machine.groups import Groups
 from chronosdb.raft.machine.names import quoted
 from chronosdb.raft.machine.nodes import Nodes
@@ -68,7 +68,7 @@ class ClusterState:
     """All metadata, changed only by `apply`."""
 
     def __init__(self) -> None:
-        #: The highest timestamp of any applied command.
+        #: The latest timestamp of an applied command; below feature level 4, the highest.
         self.clock_ms = 0
         #: Log index of the last command that changed the view.
         self._version = 0
@@ -166,7 +166,8 @@ class ClusterState:
             return known
         assert index > self._version, (index, self._version)
         self._index = index
-        self.clock_ms = max(self.clock_ms, request.ts_ms)
+        if request.ts_ms > self.clock_ms or (request.ts_ms and self._level >= FeatureLevel.V4):
+            self.clock_ms = request.ts_ms
         before = self._parts()
         result = self._dispatch(request.command)
         if any(now is not then for now, then in zip(self._parts(), before, strict=True)):

@@ -170,7 +170,7 @@ class EventOperations(BaseSession):
                 done(events.NO_EVENT)
                 return None
             if (cached := leader.events.cached.event(found.offset)) is not None:
-                done(events.encode_event(found, cached))
+                done(events.encode_event(leader, found, cached))
                 return None
 
         async def read() -> None:

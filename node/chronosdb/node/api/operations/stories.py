@@ -129,7 +129,7 @@ def serve(backend: Backend) -> None:
         found = await leader.read(leader.find, request.message_id)
         if found is None:
             return m.StoryReply(NO_REQUEST, events.NO_EVENT)
-        event = events.encode_event(found, await leader.events.one(found.offset))
+        event = events.encode_event(leader, found, await leader.events.one(found.offset))
         return await backend.stories.tell(leader, found, event)
 
     backend.broker.router.serve(m.GetStory, tell, SCAN)

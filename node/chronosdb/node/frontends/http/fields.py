@@ -242,6 +242,7 @@ _CLUSTER: Final = {
     "partitions": "The number of partitions.",
     "Partitions.partitions": "The partitions, in order.",
     "peer_address": "The node's address for other nodes.",
+    "notices": "What is worth knowing but is no problem, such as a step of a node's clock.",
     "problems": "The conditions that need an operator, worst first.",
     "rack": "The node's rack; may be empty.",
     "reached": "Whether the node responded.",

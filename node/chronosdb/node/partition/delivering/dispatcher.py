@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
+from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace, GraceRules
@@ -115,7 +116,10 @@ class Dispatcher:
         self._nursery: trio.Nursery | None = None
         self._committer = committer
         self.failures = FailureWriter(partition, committer)
-        self.sender = Sender(state, committer, events, counters, spawn=self._spawn, turn=self._turn)
+        expirer = Expirer(env.clock, agenda, self.opened)
+        self.sender = Sender(
+            state, committer, events, counters, spawn=self._spawn, turn=self._turn, expirer=expirer
+        )
         #: Called with a group that has a new queue, before any delivery from that.
         self.on_open: Callable[[Group], None] = lambda _group: None
         #: The positions that are being withdrawn from all groups.
@@ -175,6 +179,7 @@ class Dispatcher:
     def stop(self) -> None:
         """Stop delivering. Members report their leases to the next leader."""
         self._stopping = True
+        self.sender.expirer.close()
         for group in self._groups.values():
             group.close(moves=True)
 
@@ -196,8 +201,8 @@ class Dispatcher:
             queue = _QUEUES.get(mode, GroupQueue)(policy, saved.cursor, saved.retries)
             now_ms = self._env.clock.now_ms()
             # The retries may have been saved while a clock was ahead.
-            if self._committer.last_ts_ms > now_ms:
-                queue.set_back(self._committer.last_ts_ms - now_ms, now_ms)
+            if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
+                queue.set_back(peak_ms - now_ms, now_ms)
             group = Group(self._host, name, saved, queue, self._reader(queue), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
@@ -273,20 +278,21 @@ class Dispatcher:
         if saved is None:
             return None
         cursor, end = saved.cursor, self._committer.end_position
+        since_ms = self._state.times.to_clock(saved.since_ms)
         group = self._groups.get(name)
         if group is None:
             if cursor.low < (first := self._state.first_position):  # Those events are deleted.
                 cursor = cursor.copy()
                 cursor.settle(cursor.low, first)
-            return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), saved.since_ms)
+            return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), since_ms)
         queue = group.queue
         return Progress(
             cursor.low,
             end,
-            cursor.lag(end),
+            queue.lag(end),
             queue.leased,
             queue.retrying,
-            saved.since_ms,
+            since_ms,
             dead_letters=queue.dead_letters,
             is_paused=queue.is_paused or group.has_letter_backlog,
             look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),

@@ -9,6 +9,9 @@ from functools import partial
 from operator import attrgetter
 from typing import Final
 
+from msgspec.structs import replace
+
+from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.reading.group_reader import Spawn
@@ -24,6 +27,7 @@ from chronosdb.sched import (
     RunSet,
 )
 from chronosdb.wal import WalError
+from chronosdb.wire.messages import Deliver
 
 #: Events leased between two checks of a member's capacity.
 _STEP: Final = 256
@@ -53,6 +57,7 @@ class Sender:
         *,
         spawn: Spawn,
         turn: Callable[[], None],
+        expirer: Expirer,
     ) -> None:
         self._state = state
         self._committer = committer
@@ -60,6 +65,7 @@ class Sender:
         self._counters = counters
         self._spawn = spawn
         self._turn = turn
+        self.expirer = expirer
         #: The groups that get no deliveries for a moment, while events are withdrawn.
         self.held: set[str] = set()
 
@@ -69,8 +75,6 @@ class Sender:
         Return True if sending stopped early to give other groups a turn.
         """
         end = self._ready_end(group)
-        # A clock that was set back must not make expired events live.
-        log_ms = max(now_ms, self._committer.last_ts_ms)
         taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP
         while not group.is_sweeping and group.queue.has_work(end, now_ms):
             member = None if group.reader.waiting else group.next_member()
@@ -80,7 +84,7 @@ class Sender:
             limit = min(step, member.capacity())
             if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
                 return taken >= _TURN
-            expiry = GroupFilter(group.name, log_ms, now_ms)
+            expiry = GroupFilter(group.name, self._committer.stamper.reached_ms(now_ms), now_ms)
             lease_ms = member.begin_lease(group.queue.policy.ack_timeout_ms)
             grants = group.queue.take(
                 member.id, limit, end, now_ms, buffered=member.cooperative, lease_ms=lease_ms
@@ -101,7 +105,8 @@ class Sender:
                 expiry=expiry,
             )
             for one in frames:
-                group.send(member, one.frame, len(one.due_ms))
+                frame = self._by_clock(one.frame) if self._state.times.offset_ms else one.frame
+                group.send(member, frame, len(one.due_ms))
                 self._counters.sent(one.frame, one.due_ms)
                 if (handled := one.upto) < upto and not member.capacity():
                     # Bound the bytes in flight to a client, however large the events are.
@@ -118,6 +123,9 @@ class Sender:
                 group.host.wake()  # There is room for more keys.
         group.reader.release()
         return False
+
+    def _by_clock(self, frame: Deliver) -> Deliver:
+        return replace(frame, published=self._state.times.column_to_clock(frame.published))
 
     def _admit(self, group: Group, limit: int) -> int:
         """Return how many events a paused or limited group may be sent now, up to `limit`."""
@@ -161,7 +169,7 @@ class Sender:
 
         A rate or a member's credit keeps that number small, but must not slow the skipping.
         """
-        _skip(group, positions, filtered)
+        self._skip(group, positions, filtered)
         group.passed += limit < _STEP
         if group.passed >= _SWEEP_AFTER and positions:
             group.passed, group.is_sweeping = 0, True
@@ -177,17 +185,18 @@ class Sender:
                     list(waiting), READ_BYTES, skip_lost=True
                 )
                 now_ms = group.host.clock_ms()
-                filtered = GroupFilter(group.name, max(now_ms, self._committer.last_ts_ms), now_ms)
+                filtered = GroupFilter(
+                    group.name, self._committer.stamper.reached_ms(now_ms), now_ms
+                )
                 deque(filtered.pieces(Slice(page, 0, page.batch.count) for page in pages), 0)
-                _skip(group, [at for run in waiting for at in range(*run)], filtered)
+                self._skip(group, [at for run in waiting for at in range(*run)], filtered)
         group.is_sweeping = False
 
+    def _skip(self, group: Group, positions: Sequence[int], filtered: GroupFilter) -> None:
+        """End, without delivering them, the events that expired or target another group."""
 
-def _skip(group: Group, positions: Sequence[int], filtered: GroupFilter) -> None:
-    """Settle, without delivering them, the events that expired or target another group."""
-    for reason, indices in (
-        (SettleReason.EXPIRED, filtered.expired),
-        (SettleReason.PURGED, filtered.skipped),
-    ):
-        runs = ((positions[i], positions[i] + 1) for i in indices if i < len(positions))
-        group.skip(RunSet(runs), reason)
+        def runs(indices: list[int]) -> RunSet:
+            return RunSet((positions[i], positions[i] + 1) for i in indices if i < len(positions))
+
+        self.expirer.end(group, runs(filtered.expired), filtered.latest_ms)
+        group.skip(runs(filtered.skipped), SettleReason.PURGED)

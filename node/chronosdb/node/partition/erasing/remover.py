@@ -74,7 +74,8 @@ class Remover:
         """Return when `run` has work, on trio's clock."""
         if (since_ms := self._state.erasures.since_ms) is None:
             return inf
-        now_s, left_ms = trio.current_time(), since_ms + self._delay_ms - self._clock.now_ms()
+        now_s = trio.current_time()
+        left_ms = self._state.times.to_clock(since_ms) + self._delay_ms - self._clock.now_ms()
         if self._latest is None or self._latest[0] != since_ms:
             self._latest = since_ms, now_s + self._delay_ms / 1000
         due_s = now_s + min(left_ms / 1000, _RECHECK_S) if left_ms > 0 else -inf

@@ -38,7 +38,9 @@ _IN_ORDER: Final = 256
 class Builder:
     """Builds one index file. All methods do blocking I/O."""
 
-    def __init__(self, log: Log, plan: Plan, *, may_copy: bool) -> None:
+    def __init__(self, log: Log, plan: Plan, *, may_copy: bool, offset_ms: int = 0) -> None:
+        #: How far log time is ahead of the clock.
+        self._offset_ms = offset_ms
         self._log = log
         self._plan = plan
         self._may_copy = may_copy
@@ -192,7 +194,7 @@ class Builder:
         jumps = np.count_nonzero(np.diff(slots) != 1)
         if not self._may_copy or jumps * _IN_ORDER <= len(slots):
             return np.zeros(len(named), np.bool_)
-        scheduled: NDArray[np.bool_] = named["sort_ms"] > named["published_ms"]
+        scheduled: NDArray[np.bool_] = named["sort_ms"] > named["published_ms"] - self._offset_ms
         return scheduled & (body_sizes(named) <= _COPY_BYTES_MAX)
 
 

@@ -17,6 +17,7 @@ import trio
 from chronosdb.node.partition.index.builder import Builder
 from chronosdb.node.partition.index.event_index import EventIndex, Plan
 from chronosdb.node.partition.index.index_file import UnusableIndex
+from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import LogClosed, OutOfRange, WalError
@@ -71,7 +72,10 @@ class Indexer:
         shared: Indexers,
         name: str,
         chores: Sequence[Chore] = (),
+        *,
+        times: LogTime,
     ) -> None:
+        self._times = times
         self._chores = chores
         self._threads = threads
         self._index = index
@@ -144,7 +148,12 @@ class Indexer:
         if free < _BUILD_SPACE * index.file_bytes:
             return False
         # Copies never take more than half of the space that the logs leave.
-        builder = Builder(index.log, plan, may_copy=free > self._shared.nbytes)
+        builder = Builder(
+            index.log,
+            plan,
+            may_copy=free > self._shared.nbytes,
+            offset_ms=self._times.offset_ms,
+        )
         steps = builder.steps()
         try:
             urgent = index.missed or index.unindexed_bytes > _BEHIND_FILES * index.file_bytes

@@ -134,7 +134,11 @@ class Fetcher:
         moved_ms = await patiently(self._state.timers.due_of, offset)
         published_ms = stored.published_at(row)
         due_ms = stored.batch.due[row] if moved_ms is None else moved_ms
-        find = partial(search, self._state.index.log, offset, published_ms=published_ms, end=end)
+        times = self._state.times
+        find = partial(
+            search, self._state.index.log, times, offset, published_ms=published_ms, end=end
+        )
+        published_ms = times.to_clock(published_ms)
         steps = find(due_ms=due_ms)
         if due_ms > published_ms and not self._state.dedup.is_reserved(offset):
             # It may have been moved to an earlier time, which is forgotten with its id.

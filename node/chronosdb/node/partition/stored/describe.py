@@ -9,6 +9,7 @@ from msgspec.structs import asdict
 from chronosdb.node.partition.stored import producer_records, records, relay_records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.keep import read_keep
+from chronosdb.node.partition.stored.log_time import read_corrections
 from chronosdb.node.partition.stored.records import Kind, SettleReason
 from chronosdb.sched import Cursor
 from chronosdb.wal import Record
@@ -24,9 +25,16 @@ def describe(record: Record) -> dict[str, Any]:
         _describe_outcome,
         _describe_atomic,
         _describe_kafka,
+        _describe_clock,
     )
     details = next(filter(None, (kind(record) for kind in kinds)), None)
     return details or {"kind": f"unknown ({record.kind})"}
+
+
+def _describe_clock(record: Record) -> dict[str, Any] | None:
+    if record.kind != Kind.CLOCK:
+        return None
+    return {"kind": "clock", "corrections": [one._asdict() for one in read_corrections(record)]}
 
 
 def _describe_events(record: Record) -> dict[str, Any] | None:

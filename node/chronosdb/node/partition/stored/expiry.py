@@ -13,11 +13,14 @@ class ExpiryFilter:
     An event is deliverable during the half-open interval [due, expires).
     """
 
+    #: The latest expiry among the expired events.
+    latest_ms = 0
+
     def __init__(self, now_ms: int | None, clock_ms: int = 0) -> None:
         """Create a filter that drops the events that have expired by `now_ms` (None: drop none).
 
-        That time never decreases, so it can be ahead of a wall clock that was set back. Events
-        published after such a clock change are checked against the wall clock, `clock_ms`.
+        That time can be ahead of a clock that was set back. Events published after such a change
+        are checked against the clock, `clock_ms`.
         """
         self._now_ms = now_ms
         self._clock_ms = clock_ms
@@ -48,6 +51,7 @@ class ExpiryFilter:
             use_log_time = expires_ms > whole.stored.published_at(i)
             if expires_ms <= (now_ms if use_log_time else self._clock_ms):
                 self.expired.append(at + i - whole.start)
+                self.latest_ms = max(self.latest_ms, expires_ms)
                 if start < i:
                     yield at + start - whole.start, Slice(whole.stored, start, i)
                 start = i + 1

@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 import numpy as np
 
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.reader import first_since
 from chronosdb.wal import Log, Record
 
@@ -27,29 +28,39 @@ class Firing(NamedTuple):
 
 
 def search(
-    log: Log, offset: int, *, due_ms: int, published_ms: int, end: int
+    log: Log, times: LogTime, offset: int, *, due_ms: int, published_ms: int, end: int
 ) -> Iterator[Firing | None]:
     """Search the positions below `end` for an event. Each step does blocking I/O.
 
     Yield None between steps, and finally the result, unless retention has deleted the record.
     """
-    earliest = first_since(log, max(due_ms, published_ms))
-    if earliest is None:
-        return
-    if due_ms < published_ms and offset >= max(log.start_offset, earliest.end.offset):
-        earliest = log.at_offset(offset)  # Many records can share a millisecond.
-    low, high, step = earliest.position, end, 0
+    earliest = None
+    # The two differ if a clock that was ahead may have fired the event.
+    for log_ms in dict.fromkeys((times.to_log(due_ms), times.before(due_ms))):
+        earliest = first_since(log, max(log_ms, published_ms))
+        if earliest is None:
+            continue
+        if log_ms < published_ms and offset >= max(log.start_offset, earliest.end.offset):
+            earliest = log.at_offset(offset)  # Many records can share a millisecond.
+        if found := _bisect(log, earliest.position, end, offset, due_ms):
+            yield found
+            return
+    if earliest is not None:
+        yield from _scan(log, earliest.lsn, offset, end)
+
+
+def _bisect(log: Log, low: int, high: int, offset: int, due_ms: int) -> Firing | None:
+    step = 0
     while low < high:
         record = log.at_position(min(low + step, (low + high) // 2))
         if found := _within(record, offset):
-            yield found
-            return
+            return found
         due = records.read_due(record)
         if (due.due_ms.item(0), due.offsets.item(0)) > (due_ms, offset):
             high = record.position
         else:  # Or it is later, and holds an event that was published overdue. The scan covers that.
             low, step = record.end.position, 2 * step + record.positions
-    yield from _scan(log, earliest.lsn, offset, end)
+    return None
 
 
 def _scan(log: Log, lsn: int, offset: int, end: int) -> Iterator[Firing | None]:

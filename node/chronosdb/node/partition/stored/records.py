@@ -27,12 +27,13 @@ KEEP     23   the positions that a compaction kept, see keep.py
 START    24   i64 position: the fired events before it are deleted
 PRODUCERS 25  the states of transactional Kafka producers, see producer_records.py
 HOLD     26   effects and offsets of an open Kafka transaction
+CLOCK    27   msgpack [[log time, its offset from the clock], …], see log_time.py
 ROSTER   31   msgpack [group, i64 added members, i64 removed members, handover, token]
 SEAL     max  empty: begins a new segment
 ======== ==== ============================================================ =====================
 
-A record's `ts_ms` is the leader's clock when it was appended: the `published_ts` of its events, the
-fire time of its positions.
+A record's `ts_ms` is the log time at which it was appended. It gives the `published_ts` of its events
+and the fire time of its positions.
 """
 
 from __future__ import annotations
@@ -86,6 +87,7 @@ class Kind(IntEnum):
     START = 24
     PRODUCERS = 25
     HOLD = 26
+    CLOCK = 27
     ROSTER = 31
     SEAL = SEAL_KIND
 

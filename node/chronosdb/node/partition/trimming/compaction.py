@@ -23,6 +23,7 @@ from chronosdb.node.partition.reading.fetcher import READ_BYTES, Fetcher
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.keep import ROW_BYTES, ROWS_MAX, Keep, Rows
 from chronosdb.node.partition.stored.kept_index import KeptIndex
+from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.views.state import PartitionState
@@ -115,6 +116,7 @@ class Survivors:
         limits: RetentionLimits,
         now_ms: int,
         *,
+        stamp_ms: int,
         check: Callable[[], None],
     ) -> Survivors:
         """Read the keys of all events that fired before `cut`. `check` may raise between steps."""
@@ -132,8 +134,10 @@ class Survivors:
                 await events.in_thread(partial(newest.add, rows.part(at, stop), pages))
                 at = stop
         end = max(cut.position, state.kept.end)
-        met = [*await events.in_thread(state.kept.tombstones_met), (end, now_ms)]
-        table = await events.in_thread(lambda: _within(newest.table(), limits, met, now_ms))
+        met = [*await events.in_thread(state.kept.tombstones_met), (end, stamp_ms)]
+        table = await events.in_thread(
+            lambda: _within(newest.table(), limits, met, now_ms, state.times)
+        )
         return cls(table, end, _thinned(met, table["positions"][table["is_tombstone"]]))
 
     def records(self, carried_bytes: int, record_bytes: int, *, dated: bool) -> Iterator[Keep]:
@@ -249,12 +253,14 @@ def _latest(tables: Sequence[_Table]) -> _Table:
     return table[is_last]
 
 
-def _within(table: _Table, limits: RetentionLimits, met: _Met, now_ms: int) -> _Table:
+def _within(
+    table: _Table, limits: RetentionLimits, met: _Met, now_ms: int, times: LogTime
+) -> _Table:
     """Drop expired tombstones and what retention deletes; return the rest in position order."""
     expired = [stop for stop, time_ms in met if time_ms <= now_ms - limits.tombstone_ms]
     table = table[~table["is_tombstone"] | (table["positions"] >= max(expired, default=0))]
     if limits.ms:
-        table = table[table["fired_ms"] > now_ms - limits.ms]
+        table = table[times.all_to_clock(table["fired_ms"]) > now_ms - limits.ms]
     table = table[table["positions"].argsort()]
     if limits.nbytes:
         table = table[table["nbytes"][::-1].cumsum()[::-1] <= limits.nbytes]

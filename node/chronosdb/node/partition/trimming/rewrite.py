@@ -15,6 +15,7 @@ from chronosdb.node.partition.stored.carry import Bools, Load
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.erased import rows_among
 from chronosdb.node.partition.stored.keep import Keep
+from chronosdb.node.partition.stored.log_time import clock_record
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
@@ -98,7 +99,7 @@ class GroupsProposal:
         """
         state = staging.state
         # Use the new record's timestamp: no later record can be older.
-        window = state.window_at(max(staging.now_ms, state.applied_ms), self._window_ms)
+        window = state.window_at(max(staging.now_ms, state.applied_clock_ms), self._window_ms)
         if window.lsn < self._cut.lsn or self._settled() < self._cut.position:
             raise Conflict("a consumer group or the dedup window still needs the segments")
         snapshots = [group.snapshot(name) for name, group in state.groups.items()]
@@ -137,6 +138,15 @@ def rewrite_producers(keys: Sequence[bytes], outcome: Outcome) -> WriteProposal:
         return producer_records.producers(states, staging.now_ms, staging.epoch)
 
     return WriteProposal(draft, outcome, _OVERHEAD * len(keys), sheddable=True, exclusive=True)
+
+
+def rewrite_corrections(outcome: Outcome) -> WriteProposal:
+    """Build a write request that restates how log time differs from the clock."""
+
+    def draft(staging: Staging) -> Draft:
+        return clock_record(staging.state.times.corrections, staging.now_ms, staging.epoch)
+
+    return WriteProposal(draft, outcome, _OVERHEAD, sheddable=True, exclusive=True)
 
 
 def keep(body: Keep, outcome: Outcome) -> WriteProposal:

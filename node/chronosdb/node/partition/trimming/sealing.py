@@ -20,7 +20,7 @@ _SPAN_MAX_MS: Final = 24 * _HOUR_MS
 _LARGE_BYTES: Final = 8 * 1024 * 1024
 #: Written by retention itself or by a start, so deleting them would gain nothing.
 _RESTATED: Final = frozenset(
-    {Kind.SEAL, Kind.GROUPS, Kind.RECEIVED, Kind.EPOCH, Kind.KEEP, Kind.PRODUCERS}
+    {Kind.SEAL, Kind.GROUPS, Kind.RECEIVED, Kind.EPOCH, Kind.KEEP, Kind.PRODUCERS, Kind.CLOCK}
 )
 
 

@@ -36,6 +36,7 @@ from chronosdb.node.partition.trimming.rewrite import (
     GroupsProposal,
     keep,
     log_start,
+    rewrite_corrections,
     rewrite_producers,
     rewrite_received,
     seal,
@@ -129,6 +130,7 @@ class LogTrimmer:
         self._log = log
         self._state = state
         self._committer = committer
+        self.has_space = committer.has_space
         self._events = events
         self._counters = counters
         self.limits = limits
@@ -144,6 +146,7 @@ class LogTrimmer:
         self._upgraded = False
         #: The same for level 3.
         self._dated = False
+        self._stamp_ms = 0
         #: Up to here, the open segment holds only restated live state.
         self._restated_lsn = 0
         #: When the last pass began; None if there was none under the present settings.
@@ -178,14 +181,18 @@ class LogTrimmer:
         """Abort the running retention pass at its next step."""
         self._stopping = True
 
-    async def run(self, now_ms: int, *, upgraded: bool = True, dated: bool = True) -> None:
+    async def run(
+        self, now_ms: int, *, stamp_ms: int = 0, upgraded: bool = True, dated: bool = True
+    ) -> None:
         """Delete the segments that are past retention. After a failure, the next call retries.
 
         Segments are sealed early only if the cluster is `upgraded` to feature level 2, and
-        tombstones are `dated` from level 3 on.
+        tombstones are `dated` from level 3 on. Their date is `stamp_ms`, if the trusted time `now_ms`
+        lags behind that.
         """
         async with self.passing:
             self._dated = dated
+            self._stamp_ms = max(now_ms, stamp_ms)
             self._outdated, self._upgraded, self.checked_ms = False, upgraded, now_ms
             self._checked_lsn = self._log.end_lsn
             try:
@@ -197,7 +204,8 @@ class LogTrimmer:
                 is_limited = (self.limits or has_deleted) and not self._stopping
                 deletable = await patiently(self._deletable, now_ms) if is_limited else ()
                 if self.limits.compacts:
-                    if compaction.is_due(self._state.kept, deletable, self.limits, now_ms):
+                    log_ms = now_ms + self._state.times.offset_ms
+                    if compaction.is_due(self._state.kept, deletable, self.limits, log_ms):
                         await self._trim(deletable, now_ms)
                     return
                 while deletable:
@@ -287,16 +295,17 @@ class LogTrimmer:
 
     async def _must_seal(self, now_ms: int) -> bool:
         last, limits = self._log.segments()[-1], self.limits
+        log_ms = now_ms + self._state.times.offset_ms
         if limits.compacts:
-            return compaction.must_seal(self._state.kept, self._log, limits, now_ms)
+            return compaction.must_seal(self._state.kept, self._log, limits, log_ms)
         self._committer.observe_time()
         span_ms = sealing.span_ms(limits.ms)
         is_old = limits.ms and (
-            last.start.ts_ms <= now_ms - span_ms
+            last.start.ts_ms <= log_ms - span_ms
             or last.start.lsn < self._state.age.older_than(span_ms).lsn
         )
         is_big = limits.nbytes and last.nbytes >= sealing.size_bytes(limits.nbytes)
-        is_large = sealing.is_large(last, now_ms)
+        is_large = sealing.is_large(last, log_ms)
         start_lsn, stop_lsn = max(last.start.lsn, self._restated_lsn), self._state.applied_lsn
         if start_lsn >= stop_lsn or not (is_large or is_old or is_big):
             return False
@@ -310,8 +319,7 @@ class LogTrimmer:
         return False
 
     def _window_lsn(self, now_ms: int) -> int:
-        log_ms = max(now_ms, self._log.last_ts_ms)
-        return self._state.window_at(log_ms, self._window_ms + _WINDOW_SLACK_MS).lsn
+        return self._state.window_at(now_ms, self._window_ms + _WINDOW_SLACK_MS).lsn
 
     def _deletable(self, now_ms: int) -> Sequence[SegmentInfo]:
         required_group = self.limits.required_group
@@ -336,7 +344,7 @@ class LogTrimmer:
         return may_delete(
             segments,
             self.limits,
-            now_ms,
+            self._state.times.before(now_ms - self.limits.ms) + self.limits.ms,
             window_lsn=self._window_lsn(now_ms),
             position=position,
             carried_bytes=self._carried_bytes(segments[0].start.lsn),
@@ -366,6 +374,8 @@ class LogTrimmer:
         carried = await self._carry_and_keep(prefix, cut, now_ms)
         await self._rewrite_received()
         await self._rewrite_producers()
+        if self._state.times.corrections:
+            await self._write(rewrite_corrections)
         self._check_settings()
         await self._write(
             partial(GroupsProposal, cut, self._settled, self._window_ms, self._record_bytes)
@@ -396,7 +406,7 @@ class LogTrimmer:
         state, survivors = self._state, None
         if self.limits.compacts:
             find = partial(compaction.Survivors.find, state, self._events, cut, self.limits)
-            survivors = await find(now_ms, check=self._check_running)
+            survivors = await find(now_ms, stamp_ms=self._stamp_ms, check=self._check_running)
             prefix.keep(survivors.offsets)
         count, nbytes = await self._carry(prefix)
         self._check_settings()

@@ -1,7 +1,7 @@
 """Measures the age of records whose timestamps lie in the future.
 
-Record timestamps never decrease. If the clock was once years ahead, all later records get that
-future timestamp. Retention and deduplication would then never see them as old.
+Retention and deduplication give up a log's records in order. If the clock was once years ahead, the
+records of that moment would keep all later ones for years.
 
 In that case, each replica measures age by *uptime*: monotonic time, summed over restarts. It
 regularly saves a sample of its uptime and its applied LSN. A record is at least as old as the first
@@ -17,7 +17,7 @@ import msgspec
 
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.node.partition.views.dedup_expiry import Place
-from chronosdb.node.runtime.clock import CREDIBLE_STEP_MS
+from chronosdb.node.runtime.timekeeper import CREDIBLE_STEP_MS
 from chronosdb.wal import KeyValue
 
 #: Log time that is ahead by less is left for the clock to catch up with.

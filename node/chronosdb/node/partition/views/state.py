@@ -24,6 +24,7 @@ from chronosdb.node.partition.stored.carry_index import CarryIndex
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.kept_index import KeptIndex
+from chronosdb.node.partition.stored.log_time import LogTime
 from chronosdb.node.partition.stored.reader import Fired, Stored, decode, first_since
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.stored.view import Changes, Cut, View
@@ -92,6 +93,9 @@ V = TypeVar("V", bound=View)
 class PartitionState:
     """A partition's state, computed from its log up to `applied_lsn`."""
 
+    #: `Clock.retention_ms` at the last `observe_time`. Ids are deleted by this time at most.
+    retention_ms = 2**63
+
     def __init__(
         self,
         log: Log,
@@ -125,6 +129,7 @@ class PartitionState:
         self.erasures = add(erasures.PREFIX, erasures.Erasures)
         self.keys = add(b"key:", lambda rows: KeyIndex(rows, log))
         self.age = add(b"age", LogAge)
+        self.times = add(b"clock", LogTime)
         #: Kept in files beside the log, and so part of no checkpoint.
         self.index = EventIndex(log)
         self._dedup_expiry = DedupExpiry(log, self.receipts)
@@ -198,6 +203,8 @@ class PartitionState:
             self._apply_to_groups(record)
         elif record.kind == _CARRY:
             self._apply_carry(Carry(record))
+        elif record.kind == Kind.CLOCK:
+            self.times.apply(record)
         elif record.kind == Kind.KEEP:
             self.kept.apply(record)
         elif record.kind == Kind.ATOMIC:
@@ -365,19 +372,26 @@ class PartitionState:
         """Tell whether a checkpoint must free unsaved ids to keep the node within its budget."""
         return self._dedup_memory.must_save(self._log_id, self.dedup.unsaved)
 
-    def observe_time(self, now_ms: int, monotonic_ms: int) -> None:
+    def observe_time(self, now_ms: int, retention_ms: int, monotonic_ms: int) -> None:
         """Pass the current clocks to the tracker of record age, which the dedup window uses."""
         offset = self._applied_offset
         applied = None if offset is None else Place(self.applied_lsn, offset)
-        self.age.observe(now_ms, monotonic_ms, self.applied_ms, applied)
+        self.age.observe(now_ms, monotonic_ms, self.times.peak_ms(self.applied_ms), applied)
+        self.retention_ms = retention_ms
 
-    def window_at(self, log_ms: int, window_ms: int) -> Place:
-        """Return the point in the log where a dedup window that ends at time `log_ms` begins.
+    @property
+    def applied_clock_ms(self) -> int:
+        """The time of the last record applied, on the clock."""
+        return self.applied_ms - self.times.offset_ms
+
+    def window_at(self, clock_ms: int, window_ms: int) -> Place:
+        """Return the point in the log where a dedup window that ends at `clock_ms` begins.
 
         After a slow read, this is the point for the time at which the read began. A window that
         kept moving could need another read for ever, and an earlier start only keeps more.
         """
-        since_ms, reads = self.age.credible(log_ms) - window_ms, CURRENT.reads
+        since_ms = self.times.before(self.age.credible(clock_ms) - window_ms)
+        reads = CURRENT.reads
         kept: dict[int, tuple[int, Place]] = {} if reads is None else reads.setdefault(self, {})
 
         def is_missing() -> bool:
@@ -395,15 +409,15 @@ class PartitionState:
             self._watch.read(read)
         return max(kept[window_ms][1], self.age.older_than(window_ms))
 
-    def slide_window(self, log_ms: int, window_ms: int) -> None:
-        """Move the dedup window so that it ends at time `log_ms`.
+    def slide_window(self, clock_ms: int, window_ms: int) -> None:
+        """Move the dedup window so that it ends at `clock_ms`.
 
         Message ids from before the window can be reused, unless their events are still pending. The
         ids are not deleted here, because the clock may still step back. A later checkpoint deletes
         them.
         """
         self._window_ms = window_ms
-        window = self.window_at(log_ms, window_ms)
+        window = self.window_at(clock_ms, window_ms)
         self.dedup.floor = window.offset
         self.dedup.endings.slide(window.lsn)
         self._log.release_files()
@@ -413,7 +427,7 @@ class PartitionState:
         window = Place(0, 0)
         if self._window_ms is not None:
             # Use applied records only: another leader may truncate the rest.
-            window = self.window_at(self.applied_ms, self._window_ms)
+            window = self.window_at(min(self.applied_clock_ms, self.retention_ms), self._window_ms)
         self.dedup.endings.slide(window.lsn)
         return window
 

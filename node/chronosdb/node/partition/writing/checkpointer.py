@@ -89,7 +89,9 @@ class Checkpointer:
 
     def observe_time(self) -> None:
         """Read the clocks to update the record ages that retention and deduplication use."""
-        self._state.observe_time(self._env.clock.credible_ms(), self._env.clock.monotonic_ms())
+        clock = self._env.clock
+        retention_ms = clock.retention_ms(self._has_space)
+        self._state.observe_time(clock.credible_ms(), retention_ms, clock.monotonic_ms())
 
     def changed(self, *, has_ids: bool = True) -> None:
         """Schedule a checkpoint because records were applied, which may have added message ids."""

@@ -48,12 +48,14 @@ from chronosdb.node.partition.writing.phases import (
 from chronosdb.node.partition.writing.proposal_queue import ProposalQueue
 from chronosdb.node.partition.writing.proposals import PublishProposal
 from chronosdb.node.partition.writing.staging import Proposal, Staging
+from chronosdb.node.partition.writing.stamper import Stamper
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.raft import FeatureLevel
 from chronosdb.wal import (
     CorruptRecord,
     DiskFull,
@@ -113,6 +115,9 @@ class CommitOptions:
 class Committer:
     """Writes one partition's log."""
 
+    #: Returns the cluster's feature level, once this node leads the partition.
+    feature_level: Callable[[], int] = int
+
     def __init__(
         self,
         env: Environment,
@@ -161,6 +166,7 @@ class Committer:
             timings=counters.disk.checkpoint_s,
             name=name,
         )
+        self.stamper = Stamper(env.clock, log, state.times)
         self._loader = Loader(env, state.timers, self._checkpointer)
         self._queue = ProposalQueue(
             options.queue_bytes, options.group_bytes, one_by_one=options.fsync == "every_event"
@@ -185,10 +191,13 @@ class Committer:
         #: Called after every commit.
         self.listeners: list[Callable[[], None]] = []
 
-    @property
-    def last_ts_ms(self) -> int:
-        """Time of the newest record; log time never goes back, whatever the wall clock does."""
-        return self._log.last_ts_ms
+    def review_time(self) -> None:
+        """Correct the log's time, if it needs that, without waiting for another write."""
+        if self._cycle.phase is IDLE and self._must_correct(self._env.clock.now_ms()):
+            self._loop.writers.soon(self._turn)
+
+    def _must_correct(self, now_ms: int) -> bool:
+        return self.stamper.needs_correction(now_ms) and self.feature_level() >= FeatureLevel.V4
 
     def submit(self, proposal: Proposal, *, awaited: bool = True) -> None:
         """Queue a proposal. The outcome is reported later through its callbacks.
@@ -486,7 +495,12 @@ class Committer:
         cycle.reads.clear()
         for proposal, error in decisions.refused:
             self._answers.refuse([proposal], error)
+        now_ms = decisions.staging.now_ms
+        if self._log.last_ts_ms > now_ms and not is_exclusive and self._must_correct(now_ms):
+            decisions.drafts.insert(0, self.stamper.correction(now_ms, self._state.epoch))
         group = decisions.group()
+        if (self._state.times.offset_ms or self._env.clock.floor_ms) and group.drafts:
+            group.drafts[0] = self.stamper.stamped(group.drafts[0], now_ms)
         if self._state.timers.horizon_ms is not None:
             self._loader.changed()
         must_sync = is_exclusive or group.has_effects
@@ -676,6 +690,6 @@ class Committer:
         window_ms = self._options.dedup_window_ms
         self._window_check_ms = min(window_ms // 1000, _WINDOW_CHECK_MAX_MS)
         self.observe_time()
-        self._state.slide_window(max(now_ms, self._log.last_ts_ms), window_ms)
+        self._state.slide_window(self.stamper.reached_ms(now_ms), window_ms)
         self._window_checked_ms = now_ms
         return True

@@ -26,7 +26,7 @@ READ_ERRORS: Final = (CorruptRecord, OutOfFiles, OutOfRange)
 class WriteGroup(Struct, frozen=True):
     """The records of one commit, ready to append to the log."""
 
-    drafts: Sequence[Draft]
+    drafts: list[Draft]
     #: Each with its offsets by id.
     published: Sequence[Published]
     #: Taken out of the wheel for this group.

@@ -149,6 +149,7 @@ def _successor(identity: Identity, spare_id: int) -> Identity:
 def _expired(staging: Staging) -> list[bytes]:
     """Return some ids to forget, so that a new one has room."""
     states = staging.state.producers.states
+    now_ms = min(staging.now_ms, staging.state.retention_ms)
     idle = (
         (key, producer)
         for key, producer in states.items()
@@ -157,7 +158,7 @@ def _expired(staging: Staging) -> list[bytes]:
     return [
         key
         for n, (key, producer) in enumerate(islice(idle, _EXPIRED_AT_ONCE))
-        if len(states) - n >= IDS_MAX or staging.now_ms - producer.since_ms > ID_EXPIRY_MS
+        if len(states) - n >= IDS_MAX or now_ms - producer.since_ms > ID_EXPIRY_MS
     ]
 
 

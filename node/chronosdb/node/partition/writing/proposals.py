@@ -396,7 +396,8 @@ def _group_draft(staging: Staging, group: str, start: int) -> Draft:
     staging.groups[group] = start != records.ENDED
     if start != records.ENDED:
         start = max(start, staging.state.first_position)
-    now_ms, log_ms = staging.now_ms, staging.state.applied_ms
+    now_ms = staging.now_ms + staging.state.times.offset_ms
+    log_ms = staging.state.applied_ms
     # Log time identifies a group's incarnation, so advance it even if the clock is behind.
     since_ms = now_ms if now_ms >= log_ms else log_ms + 1
     used_ms = staging.state.groups.used_ms(group)

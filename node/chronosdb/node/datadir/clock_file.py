@@ -1,0 +1,70 @@
+"""The file `clock`, from which a starting node learns how far its clock has jumped meanwhile."""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+import trio
+
+from chronosdb.node.configuration.settings import ConfigError
+from chronosdb.node.datadir.json_file import read_json_file
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.timekeeper import SavedTime
+from chronosdb.wal import DiskFull
+from chronosdb.wal.layout import join
+
+logger = logging.getLogger(__name__)
+
+_FORMAT: Final = 1
+#: After a crash, up to this much uptime counts as downtime.
+_SAVE_EVERY_S: Final = 60.0
+
+
+class _File(msgspec.Struct, frozen=True):
+    format: int
+    time: SavedTime
+
+
+_DECODER: Final = msgspec.json.Decoder(_File)
+
+
+class ClockFile:
+    """Keeps the node's time in its data directory."""
+
+    def __init__(self, env: Environment, data_dir: str) -> None:
+        self._env = env
+        self._path = join(data_dir, "clock")
+        self._writing = trio.Lock()
+
+    def read(self) -> SavedTime | None:
+        """Return what was last saved, or None if there is nothing to compare the clock with."""
+        try:
+            file = read_json_file(self._env.disk, self._path, _DECODER, _FORMAT)
+        except ConfigError as error:
+            logger.warning("the clock is trusted as it is, and its file written anew: %s", error)
+            return None
+        return None if file is None else file.time
+
+    async def run(self) -> None:
+        """Save the time regularly and after each jump, until cancelled."""
+        stepped = Signal()
+        self._env.clock.on_step.append(stepped.set)
+        while self._env.clock.keeper is not None:
+            with trio.move_on_after(_SAVE_EVERY_S):
+                await stepped.wait()
+            await self.save()
+
+    async def save(self) -> None:
+        """Save the time. A full disk leaves an older one, which only delays deletions."""
+        env = self._env
+        if (keeper := env.clock.keeper) is None:
+            return
+        async with self._writing:
+            env.clock.now_ms()  # Brings the keeper up to date.
+            content = msgspec.json.encode(_File(_FORMAT, keeper.saved()))
+            with suppress(DiskFull):
+                await env.threads.run(env.disk.write_file_atomic, self._path, content)

@@ -1,0 +1,232 @@
+"""Decides what time it is, and how far that can be trusted (guarantee I28). No I/O.
+
+*Steady time* counts from boot, includes suspends, and cannot be set. Every other clock is an *offset*
+from it, and a *step* is a change of the system clock's offset by more than `max_skew_ms`.
+
+The *node's time* fires events. It is the system clock, except that after a step it continues from
+the previous time until the hold is over and, in a cluster, the voters' clocks confirm the new one.
+
+*Trusted time* decides what is deleted. It is the node's time without the moves forward that have not
+yet stood for `trust_after_ms` of uptime. Downtime is such a move: a wrong clock at boot looks the same.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+from typing import Final, NamedTuple, final
+
+#: A step up to this size may be time that really passed, as in a virtual machine that was paused.
+CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
+#: How long a starting node waits for a further voter to decide between clocks that disagree.
+_TIE_MS: Final = 3000
+#: Further moves are merged into the last.
+_MOVES_MAX: Final = 32
+
+
+@dataclass(frozen=True, slots=True)
+class TimeOptions:
+    """The settings `max_clock_skew`, `clock_step_hold` and `clock_trust_after`."""
+
+    max_skew_ms: int
+    hold_ms: int
+    trust_after_ms: int
+    in_cluster: bool
+
+
+class Move(NamedTuple):
+    """A jump of the node's time that is not trusted yet."""
+
+    from_ms: int
+    by_ms: int
+    #: The uptime at which it will be.
+    until_ms: int
+
+
+class SavedTime(NamedTuple):
+    """What a node remembers over a restart."""
+
+    now_ms: int
+    #: Summed over restarts.
+    uptime_ms: int
+    moves: list[Move]
+
+
+class Vote(NamedTuple):
+    """The bounds of the offset of a voter's system clock."""
+
+    low_ms: int
+    high_ms: int
+
+
+@final
+class Timekeeper:
+    """Turns readings of the system clock, and of the voters' clocks, into the node's time."""
+
+    def __init__(
+        self, options: TimeOptions, saved: SavedTime | None, steady_ms: int, offset_ms: int
+    ) -> None:
+        self.options = options
+        self._saved = saved
+        self._started_ms = self._steady_ms = steady_ms
+        #: The offsets of the node's time and of the system clock.
+        self.offset_ms = self.system_offset_ms = offset_ms
+        self.follows_system = False
+        #: Whether the node's time may be acted on, and whether it is more than a lower bound.
+        self.is_known = self._is_confirmed = False
+        self._first_offset_ms = offset_ms
+        #: The number of steps since the start, and the size and steady time of the last.
+        self.steps = self.last_step_ms = 0
+        self._stepped_ms = steady_ms
+        #: Invariant: all were requested after the last step.
+        self._votes: dict[str, Vote] = {}
+        self._majority = 1
+        self._tied_ms: int | None = None
+        #: Oldest first. Invariant: all have the same direction.
+        self._moves: list[Move] = []
+        #: The untrusted moves forward that the last move back has cancelled, as one.
+        self.undone: Move | None = None
+        #: Grows whenever the time moves, or a move becomes trusted.
+        self.changes = 0
+        self.observe(steady_ms, offset_ms)
+
+    @property
+    def now_ms(self) -> int:
+        """The node's time at the last reading."""
+        return self._steady_ms + self.offset_ms
+
+    @property
+    def untrusted_ms(self) -> int:
+        """How far trusted time is behind the node's time."""
+        return max(0, sum(move.by_ms for move in self._moves))
+
+    @property
+    def incredible_ms(self) -> int:
+        """How far the node's time has jumped since the start, if that much cannot have passed."""
+        ahead_ms = self.offset_ms - self._first_offset_ms
+        return ahead_ms if ahead_ms > CREDIBLE_STEP_MS else 0
+
+    @property
+    def floor_ms(self) -> int:
+        """The time from which the node has moved back, until that is trusted; otherwise 0."""
+        return max((move.from_ms for move in self._moves if move.by_ms < 0), default=0)
+
+    @property
+    def since_step_ms(self) -> int:
+        """The age of the last step."""
+        return self._steady_ms - self._stepped_ms
+
+    @property
+    def _uptime_ms(self) -> int:
+        return self._steady_ms - self._started_ms + (self._saved.uptime_ms if self._saved else 0)
+
+    def observe(self, steady_ms: int, offset_ms: int) -> None:
+        """Take a reading of the system clock."""
+        self._steady_ms = steady_ms
+        while self._moves and self._moves[0].until_ms <= self._uptime_ms:
+            del self._moves[0]
+            self.changes += 1
+        step_ms = offset_ms - self.system_offset_ms
+        self.system_offset_ms = offset_ms
+        if abs(step_ms) > self.options.max_skew_ms:
+            self.steps += 1
+            self.last_step_ms = step_ms
+            self._stepped_ms = steady_ms
+            self.follows_system = False
+            self._votes.clear()
+        if self.follows_system:
+            self.offset_ms = offset_ms
+        else:
+            self._decide()
+
+    def vote(self, voter: str, vote: Vote, asked_ms: int, voters: Collection[str]) -> None:
+        """Take a reading of a voter's system clock, which was requested at a steady time."""
+        if asked_ms >= self._stepped_ms:
+            self._votes[voter] = vote
+        self._votes = {name: one for name, one in self._votes.items() if name in voters}
+        self._majority = len(voters) // 2 + 1
+
+    def refutes(self, stamp_ms: int, created_ms: int) -> bool:
+        """Tell whether a stored time in the future is wrong, rather than the node's time.
+
+        `created_ms` is when its topic or schedule was created. A time that precedes even that, and by
+        months, is more likely that of a dead battery.
+        """
+        if not self._is_confirmed or self.now_ms < self.floor_ms:
+            return False
+        undone_ms = self.undone.by_ms if self.undone else 0
+        return self.now_ms >= created_ms or stamp_ms - self.now_ms <= CREDIBLE_STEP_MS + undone_ms
+
+    def saved(self) -> SavedTime:
+        """Return what the next start needs."""
+        return SavedTime(self.now_ms, self._uptime_ms, list(self._moves))
+
+    def _decide(self) -> None:
+        if self._may_follow():
+            self._move_to(self.system_offset_ms)
+            self.follows_system = self._is_confirmed = True
+        elif not self._is_confirmed and (reached_ms := self._reached_ms()) is not None:
+            # With no time to continue from, take the voters'. The lower bound fires nothing early.
+            self._is_confirmed = self._is_agreed(reached_ms)
+            if self._tied_ms is None:
+                self._tied_ms = self._steady_ms
+            is_overdue = self._steady_ms - self._tied_ms >= _TIE_MS
+            if self._is_confirmed or (is_overdue and not self.is_known):
+                self._move_to(reached_ms)
+
+    def _may_follow(self) -> bool:
+        ahead_ms = self.system_offset_ms - self.offset_ms
+        if self._is_confirmed and abs(ahead_ms) <= self.options.max_skew_ms:
+            return True
+        if self._is_confirmed and ahead_ms > 0 and self.since_step_ms < self.options.hold_ms:
+            return False
+        return not self.options.in_cluster or self._is_agreed(self.system_offset_ms)
+
+    def _reached_ms(self) -> int | None:
+        """Return the highest offset that a majority has reached: the median, if all have voted."""
+        lows = sorted(vote.low_ms for vote in self._votes.values())
+        return lows[-self._majority] if len(lows) >= self._majority else None
+
+    def _is_agreed(self, offset_ms: int) -> bool:
+        """Tell whether an offset is neither ahead of a majority's clocks, nor behind a majority's."""
+        skew_ms = self.options.max_skew_ms
+        not_ahead = sum(offset_ms <= vote.high_ms + skew_ms for vote in self._votes.values())
+        not_behind = sum(offset_ms >= vote.low_ms - skew_ms for vote in self._votes.values())
+        return min(not_ahead, not_behind) >= self._majority
+
+    def _move_to(self, offset_ms: int) -> None:
+        by_ms = offset_ms - self.offset_ms
+        self.offset_ms = offset_ms
+        if self.is_known:
+            self.changes += 1
+            self._note_move(by_ms)
+            return
+        self.is_known = True
+        self._first_offset_ms = offset_ms
+        if self._saved is not None:
+            latest_ms = self._uptime_ms + self.options.trust_after_ms  # It may have been lowered.
+            self._moves = [
+                move._replace(until_ms=min(move.until_ms, latest_ms)) for move in self._saved.moves
+            ]
+            self._note_move(self._started_ms + offset_ms - self._saved.now_ms)
+
+    def _note_move(self, by_ms: int) -> None:
+        """Add a move, after cancelling it against the latest ones in the other direction."""
+        moves, skew_ms = self._moves, self.options.max_skew_ms
+        left_ms = by_ms
+        if by_ms < -skew_ms:
+            self.undone = None
+        while moves and abs(left_ms) > skew_ms and (moves[-1].by_ms > 0) != (left_ms > 0):
+            last = moves.pop()
+            left_ms += last.by_ms
+            if by_ms < 0:
+                self.undone = last._replace(by_ms=left_ms - by_ms)
+            if (left_ms > 0) == (last.by_ms > 0):
+                break
+        if abs(left_ms) <= skew_ms or not self.options.trust_after_ms:
+            return
+        move = Move(self.now_ms - left_ms, left_ms, self._uptime_ms + self.options.trust_after_ms)
+        if len(moves) == _MOVES_MAX:
+            last = moves.pop()
+            move = Move(last.from_ms, last.by_ms + left_ms, move.until_ms)
+        moves.append(move)

@@ -1,0 +1,292 @@
+"""A minority's clocks fire nothing early, and no brief error destroys anything (I28)."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.node.health.clock_steps import clock_metrics
+from chronosdb.node.partition.stored.records import Kind
+from chronosdb.testing.machine import DATA_DIR
+from tests.node.metadata.test_feature_level import install
+from tests.node.partition.support import DAY_MS, HOUR_MS
+from tests.support.http_api import Api
+from tests.support.in_cluster import cluster
+from tests.support.in_process import START_MS, broker
+from tests.support.partition_log import open_log
+
+YEAR_MS = 365 * DAY_MS
+MODES = pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
+BRIEF = {"retention_ms": DAY_MS, "dedup_window_ms": DAY_MS}
+
+
+@asynccontextmanager
+async def alone(clock, topic=None, **settings):
+    async with broker(clock, **settings) as node, node.library() as db:
+        await db.create_topic("t", **topic or {})
+        yield node, db
+
+
+@asynccontextmanager
+async def wrong(by_ms, *nodes):
+    for node in nodes:
+        node.wall.offset_ms += by_ms
+    await trio.sleep(1)
+    yield
+    for node in nodes:
+        node.wall.offset_ms -= by_ms
+    await trio.sleep(1)
+
+
+async def received(events, seconds=2):
+    found = []
+    while event := await receive(events, seconds):
+        found.append(event.message_id)
+        await event.ack()
+    return found
+
+
+async def receive(events, seconds):
+    with trio.move_on_after(seconds):
+        return await anext(events)
+    return None
+
+
+async def stored(db, **options):
+    return [event.message_id async for event in db.replay("t", **options)]
+
+
+async def publish(db, *names, **options):
+    return [(await db.publish("t", b"", message_id=name, **options)).duplicate for name in names]
+
+
+async def test_a_leader_ignores_a_step_that_the_others_do_not_make(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        [leader] = (await nodes.topic("t", 1)).leaders
+        await publish(db, "later", at=START_MS + HOUR_MS)
+        async with wrong(DAY_MS, nodes[leader]):
+            await trio.sleep(3)
+            assert await db.count_pending("t") == 1
+            assert (await nodes.wait_for_leaders()).leaders != (leader,)
+            [notice] = (await db.cluster.status()).notices
+            assert notice.node == leader
+            assert "ignores it" in notice.message
+
+
+@pytest.mark.parametrize("voters_up", [2, 3])
+async def test_a_node_that_boots_with_a_wrong_clock_takes_the_voters_time(clock, voters_up):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        [leader] = (await nodes.topic("t", 1, replication=1)).leaders
+        await publish(db, "later", at=START_MS + HOUR_MS)
+        await nodes[leader].kill()
+        for node in nodes.running[voters_up - 1 :]:
+            await node.kill()
+        async with wrong(DAY_MS, nodes[leader]):
+            await nodes[leader].start()
+            await trio.sleep(3)
+        assert await db.count_pending("t") == 1
+
+
+async def test_a_step_of_all_clocks_is_followed(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await nodes.topic("t", 1)
+        await publish(db, "later", at=START_MS + HOUR_MS)
+        async with wrong(DAY_MS, *nodes.running):
+            assert await db.count_pending("t") == 0
+
+
+async def test_schedules_go_on_when_the_clock_of_their_node_is_wrong(clock):
+    async with cluster(clock) as nodes, nodes.library() as db:
+        await nodes.topic("t", 1)
+        await db.schedules.put("s", "t", b"", every=1)
+        async with wrong(DAY_MS, await nodes.raft_leader()):
+            await trio.sleep(12)
+            latest_ms = max([event.schedule_ts async for event in db.replay("t", by="fired")])
+            assert 0 <= START_MS + trio.current_time() * 1000 - latest_ms < 1100
+
+
+async def test_a_hold_outlasts_a_brief_step_and_accepts_a_lasting_one(clock):
+    async with alone(clock, clock_step_hold_ms=10_000) as (node, db):
+        await publish(db, "later", after="1h")
+        async with wrong(DAY_MS, node):
+            await trio.sleep(8)
+        async with wrong(DAY_MS, node):
+            await trio.sleep(8)
+            assert await db.count_pending("t") == 1
+            await trio.sleep(3)
+            assert await db.count_pending("t") == 0
+
+
+@MODES
+async def test_events_that_a_wrong_clock_expired_block_none_and_come_back(clock, mode):
+    async with alone(clock) as (node, db):
+        await publish(db, "a", "b", key="k", expires_after="1h")
+        await publish(db, "lasting", key="k")
+        node.step_clock(DAY_MS)
+        async with db.consume("t", group="g", mode=mode) as events:
+            assert await received(events) == ["lasting"]
+            assert (await db.group("t", "g")).lag == 0
+            node.step_clock(-DAY_MS)
+            assert await received(events) == ["a", "b"]
+
+
+@MODES
+async def test_a_withheld_retry_keeps_its_attempts(clock, mode):
+    async with alone(clock) as (node, db), db.consume("t", group="g", mode=mode) as events:
+        await publish(db, "a", key="k", expires_after="1h")
+        await (await anext(events)).nack("1m")
+        async with wrong(DAY_MS, node):
+            assert await received(events) == []
+        assert (await receive(events, 2)).attempt == 2
+
+
+async def test_withheld_events_are_settled_once_the_step_has_stood(clock):
+    async with alone(clock, clock_trust_after_ms=10_000) as (node, db):
+        await publish(db, "a", expires_after="1h")
+        node.step_clock(DAY_MS)
+        async with db.consume("t", group="g"):
+            for position in (0, 1):
+                await trio.sleep(7)
+                assert (await db.group("t", "g")).partitions[0].position == position
+
+
+@pytest.mark.parametrize("by_ms", [30 * DAY_MS, -30 * DAY_MS])
+@pytest.mark.parametrize("boots", [False, True])
+async def test_a_brief_error_deletes_no_event_and_no_id(clock, by_ms, boots):
+    async with alone(clock, BRIEF) as (node, db):
+        await node.advance(2 * DAY_MS)
+        await publish(db, *["before"] * (by_ms > 0))
+        if boots:
+            await node.stop()
+        async with wrong(by_ms, node):
+            if boots:
+                await node.start()
+            await publish(db, "meanwhile")
+            await node.advance(HOUR_MS // 2)
+            await node.restart()
+        for _ in range(2):
+            await node.advance(HOUR_MS)
+        names = [*["before"] * (by_ms > 0), "meanwhile"]
+        assert await stored(db) == names
+        assert all(await publish(db, *names))
+
+
+async def test_downtime_fires_at_once_and_cleans_up_after_an_hour_of_uptime(clock):
+    async with alone(clock, BRIEF) as (node, db):
+        await publish(db, "old")
+        await db.create_topic("timers")
+        await db.publish("timers", b"", after="1d")
+        await node.stop()
+        await node.advance(3 * DAY_MS)
+        await node.start()
+        assert await db.count_pending("timers") == 0
+        for left in (["old"], []):
+            await node.advance(40 * 60_000)
+            await node.restart()
+            await trio.sleep(1)
+            assert await stored(db) == left
+
+
+async def test_a_suspend_is_no_step(clock):
+    async with alone(clock, BRIEF, clock_step_hold_ms=HOUR_MS) as (node, db):
+        await publish(db, "old")
+        await trio.sleep(1)
+        await node.advance(3 * DAY_MS)
+        await trio.sleep(1)
+        assert await stored(db) == []
+        assert (await db.cluster.status()).notices == []
+
+
+@pytest.mark.parametrize("views", ["kept", "rebuilt after retention"])
+async def test_times_and_searches_are_right_after_a_correction(clock, views):
+    async with alone(clock, BRIEF) as (node, db):
+        async with wrong(YEAR_MS, node):
+            await publish(db, "meanwhile")
+        if views != "kept":
+            while await stored(db):
+                await node.advance(DAY_MS)
+                await trio.sleep(1)
+            await node.stop()
+            node.views.discard()
+            await node.start()
+        await publish(db, "a")
+        await trio.sleep(5)
+        now_ms = node.now_ms
+        await publish(db, "b")
+        await publish(db, "c", after="1h")
+        assert [event.published_ts async for event in db.pending("t")] == [now_ms]
+        await db.cancel("t", "c")
+        await trio.sleep(5)
+        await publish(db, "d")
+        for by, names in {"published": ["b", "c"], "fired": ["b"], "cancelled": ["c"]}.items():
+            found = [one async for one in db.replay("t", by=by, start=now_ms, end=now_ms + 1)]
+            assert [(one.message_id, one.published_ts) for one in found] == [
+                (n, now_ms) for n in names
+            ]
+        assert (await db.get("t", "b")).published_ts == now_ms
+        assert (await db.story("t", "b")).fired_ts == now_ms
+        async with db.consume("t", group="g", start=now_ms) as events:
+            assert (await anext(events)).published_ts == now_ms
+
+
+async def test_the_story_of_an_event_that_fired_early_is_found(clock):
+    async with alone(clock) as (node, db):
+        await publish(db, "a", after="1h")
+        async with wrong(DAY_MS, node):
+            pass
+        assert (await db.story("t", "a")).fired_ts > START_MS + DAY_MS
+
+
+async def test_below_level_4_nothing_expires_and_no_new_record_is_written(clock):
+    async with broker(clock, start=False) as node:
+        install(node, 3)
+        await node.start()
+        async with node.library() as db:
+            await db.create_topic("t")
+            await publish(db, "a", expires_after="1h")
+            async with wrong(DAY_MS, node):
+                await publish(db, "b")
+            async with db.consume("t", group="g") as events:
+                assert sorted(await received(events)) == ["a", "b"]
+        await node.stop()
+        assert Kind.CLOCK not in {record.kind for record in open_log(node.disk).scan()}
+
+
+@pytest.mark.parametrize("put", ["before", "meanwhile"])
+async def test_a_schedule_runs_again_after_a_correction(clock, put):
+    async with alone(clock) as (node, db):
+        if put == "before":
+            await db.schedules.put("s", "t", b"", every=10, catch_up="latest")
+        async with wrong(YEAR_MS, node):
+            await db.schedules.put("s", "t", b"", every=10, catch_up="latest")
+        since_ms = node.now_ms
+        await trio.sleep(25)
+        assert len(await stored(db, by="fired", start=since_ms)) == 2
+
+
+async def test_a_clock_that_was_behind_repeats_no_occurrence(clock):
+    async with alone(clock) as (node, db):
+        await db.schedules.put("s", "t", b"", every=10)
+        async with wrong(-HOUR_MS, node):
+            await trio.sleep(12)
+        assert [event.schedule_ts async for event in db.replay("t")] == [START_MS + 10_000]
+
+
+async def test_a_step_is_reported_but_is_no_problem(clock, caplog):
+    async with alone(clock) as (node, _), wrong(DAY_MS, node):
+        await trio.sleep(1)
+        status = await Api(node).get("/cluster")
+        assert [notice["kind"] for notice in status["notices"]] == ["clock_stepped"]
+        assert status["problems"] == []
+        assert "stepped by +86,400.0 s" in caplog.text
+        metrics = clock_metrics(node.node._env.clock)
+        assert [one.samples[0][1] for one in metrics] == [1, 0, 86_400]
+
+
+async def test_a_damaged_clock_file_is_written_anew(clock, caplog):
+    async with alone(clock) as (node, _):
+        await node.stop()
+        node.disk.write_file_atomic(f"{DATA_DIR}/clock", b"{")
+        await node.start()
+        await node.restart()
+        assert caplog.text.count("clock cannot be read") == 1
