@@ -58,6 +58,7 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.WithdrawRetries(1, "orders", 0, b"pay-42", 4, b"u7"),
     m.WithdrawRetriesWhere(1, "orders", 0, 0, 2**62, None, None, 100, True),
     m.WithdrawWhere(1, "orders", 0, 0, 2**62, b"u7", (True, 5, 6), 100, False),
+    m.UndoCancel(1, "orders", 0, 0, 2**62, 0, 2**62, None, True, False, None, bytes(16), "a" * 32),
     m.RestoreCancelled(1, "orders", 0, 0, 2**62, 0, 2**62, b"u7", True, False, None, bytes(16)),
     m.Buffered(2, 1, _RUNS),
     m.HeldLeases(2, 0, 1, memoryview(struct.pack("<4q", 0, 2, 1, 1000)), _RUNS),

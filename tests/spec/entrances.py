@@ -9,7 +9,7 @@ from queue import SimpleQueue
 
 import trio
 
-from chronosdb.client import Conflict, InvalidArgument
+from chronosdb.client import CancelPeriod, Conflict, InvalidArgument
 from chronosdb.client.sync import SyncClient
 from chronosdb.client.sync.bridge import Bridge
 from chronosdb.client.sync.portal import open_portal
@@ -68,10 +68,14 @@ class Native:
             return "invalid"
 
     async def cancel_where(self, key, end, reach):
-        return await self._call("cancel_where", key=key, end=to_ms(end), **_flags(reach))
+        period = CancelPeriod()
+        count = await self._call(
+            "cancel_where", key=key, end=to_ms(end), period=period, **_flags(reach)
+        )
+        return count, period.cancel_id
 
-    async def restore(self, since_ms, key, overdue, dry_run):
-        options = {"since": since_ms, "key": key, "overdue": overdue, "dry_run": dry_run}
+    async def restore(self, cancels, key, overdue, dry_run):
+        options = {**cancels, "key": key, "overdue": overdue, "dry_run": dry_run}
         try:
             done = await self._call("restore_cancelled", **options)
         except Conflict:
@@ -187,10 +191,11 @@ class Http:
 
     async def cancel_where(self, key, end, reach):
         body = _given({"key": key, "end": to_ms(end), "all": True}) | _flags(reach)
-        return (await self.send("POST", "/cancel", body=body))[1]["count"]
+        _, done = await self.send("POST", "/cancel", body=body)
+        return done["count"], done["cancel_id"]
 
-    async def restore(self, since_ms, key, overdue, dry_run):
-        body = _given({"since": since_ms, "key": key, "overdue": overdue, "dry_run": dry_run})
+    async def restore(self, cancels, key, overdue, dry_run):
+        body = _given({**cancels, "key": key, "overdue": overdue, "dry_run": dry_run})
         status, done = await self.send("POST", "/restore", body=body, may_fail={409})
         return "conflict" if status == 409 else (done["count"], done["left_alone"]["overdue"])
 

@@ -111,6 +111,7 @@ class Generator:
         else:
             self._weights.pop("strand", None)
         self._lost = count(1000)
+        self._by_id = cycle((True, False))
         self._resumes = cycle((True, True, False))
         entrances = (*_CALLS, "transaction", "kafka")
         self._entrances = {one for one in entrances if random.random() < 0.6}
@@ -236,6 +237,7 @@ class Generator:
             "key": self._pick(None, self._pick(*self._keys)),
             "overdue": self._pick(None, "deliver", "skip"),
             "dry_run": self._random.random() < 0.2,
+            "by_id": next(self._by_id),
         }
 
     def _delete_protected(self):

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter, deque
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 
 #: If an id names several events, the first of these outcomes is the answer.
 PRECEDENCE = ("rescheduled", "partly_cancelled", "cancelled", "already_fired", "not_found")
@@ -73,6 +73,9 @@ class Event:
     ended: int | None = None
     #: The number of the step that cancelled it.
     cancel_step: int = 0
+    #: Whether a bulk cancel did, and whether a later cancel has named it.
+    in_bulk: bool = False
+    cancelled_again: bool = False
     erased: bool = False
     #: Withdrawn from all groups, present and future.
     withdrawn: bool = False
@@ -305,6 +308,7 @@ class Model:
         """Cancel the events of an id. `reach` is "pending", "queued" or "retries"."""
         answers = []
         for event in self.matches(message_id, key) if events is None else events:
+            event.cancelled_again |= event.state == "cancelled"
             self._cancel(event)
             if event.state == "cancelled":
                 answers.append({"cancelled"})
@@ -338,8 +342,11 @@ class Model:
     def cancel_where(self, key, end, reach="pending"):
         """Cancel the events of a key, or all, that are due before `end`. Return their number."""
         least = most = len(pending := self.pending(key, end))
+        for event in self.events if key is not None and end is None else ():
+            event.cancelled_again |= event.state == "cancelled" and event.key == key
         for event in pending:
             self._cancel(event)
+            event.in_bulk = True
         for event in self.events if reach != "pending" else ():
             if event.state != "fired" or event.withdrawn or not _within(event, key, end):
                 continue
@@ -373,16 +380,22 @@ class Model:
         other = self.holder(self.home(event.content.id, event.key), event.content.id)
         return other not in {None, event} and other.key == event.key and not other.erased
 
-    def restore(self, since_step, key, overdue, dry_run):
-        """Return how many events are restored and how many stay overdue, or "conflict"."""
+    def restore(self, since_step, key, overdue, dry_run, by_id=False):
+        """Return how many events are restored and how many stay overdue, or "conflict".
+
+        `by_id` undoes only the bulk cancel of that step.
+        """
         events = self.restorable(since_step, key)
+        if by_id:
+            own = (one for one in events if one.in_bulk and one.cancel_step == since_step)
+            events = [one for one in own if not one.cancelled_again]
         late = [one for one in events if one.due <= self.now and overdue != "deliver"]
         if late and overdue is None and not dry_run:
             return "conflict"
         wanted = [one for one in events if one not in late]
         for event in () if dry_run else wanted:
-            log, content = self.logs[event.partition], replace(event.content, at=event.due)
-            log.append(Event(content, event.partition, len(log), self.now, event.due))
+            log = self.logs[event.partition]
+            log.append(Event(event.content, event.partition, len(log), self.now, event.due))
         self._fire()
         return len(wanted), len(late)
 
@@ -577,8 +590,8 @@ class Model:
         """Make the waiting retries of an id, or all, due. Return their number."""
         events = list(group.outcomes)
         if message_id is not None:
-            named = (self.holder(partition, message_id) for partition in range(len(self.logs)))
-            events = [self.latest(group, one)[0] for one in named if one in group.outcomes]
+            named = (one for one in events if one.content.id == message_id)
+            events = [one for one in named if self.holder(one.partition, message_id)]
         events = [event for event in events if group.outcomes[event].state == "retrying"]
         # A retry that is already due may be in a consumer's buffer.
         sure = [one for one in events if self.state(group, one) == "retrying"]

@@ -39,6 +39,8 @@ class Rules:
         self._epochs = []
         #: The time at which each step began.
         self._began_ms = {0: 0}
+        #: The id of each bulk cancel that took events, by its step.
+        self._cancel_ids = {}
 
     async def begin(self):
         settings, window_ms = self.model.settings, round(self.model.settings.window * HOUR_MS)
@@ -183,17 +185,24 @@ class Rules:
             return
         operation = "cancel_where" if reach == "pending" else f"cancel_where {reach}"
         self._cover(operation, [one for one in model.events if key in {None, one.key}])
-        count = await self._via(via).cancel_where(key, end, reach)
+        count, cancel_id = await self._via(via).cancel_where(key, end, reach)
+        if model.pending(key, end):
+            self._cancel_ids[model.step] = cancel_id
         expect(operation, count, model.cancel_where(key, end, reach))
 
-    async def restore(self, via, steps, key, overdue, dry_run):
-        """Restore what the last few `steps` have cancelled."""
+    async def restore(self, via, steps, key, overdue, dry_run, by_id=False):
+        """Restore what the last few `steps` have cancelled, or `by_id` the last bulk cancel."""
         model, since = self.model, max(0, self.model.step - steps)
+        cancels = {"since": self._began_ms[since]}
+        by_id = by_id and bool(self._cancel_ids)
+        if by_id:
+            since = max(self._cancel_ids)
+            cancels = {"cancel_id": self._cancel_ids[since]}
         if model.max_pending or any(not one.content.id for one in model.restorable(since, key)):
             return
         self._cover("restore", [one for one in model.events if key in {None, one.key}])
-        found = await self._via(via).restore(self._began_ms[since], key, overdue, dry_run)
-        expect("restore", found, {model.restore(since, key, overdue, dry_run)})
+        found = await self._via(via).restore(cancels, key, overdue, dry_run)
+        expect("restore", found, {model.restore(since, key, overdue, dry_run, by_id)})
 
     async def delete_protected(self, via):
         """Protect the topic, and try to delete it."""

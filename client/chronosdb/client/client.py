@@ -71,6 +71,7 @@ from chronosdb.client.restoring import (
     Overdue,
     check_no_overdue,
     restore,
+    restore_request,
 )
 from chronosdb.client.results import (
     EraseResult,
@@ -584,19 +585,21 @@ class Client:
 
         With `queued` or `retries`, also withdraw and count those that have fired, as `cancel` does.
         With `dry_run`, only count them. The count may be too low if a connection is lost during the
-        call. A `period` is filled in with the times that `restore_cancelled` needs to undo the call,
+        call. A `period` is filled in with what `restore_cancelled` needs to undo the call,
         even if that fails halfway. Other arguments and errors are as for `pending`.
         """
         selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
         withdraw = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else None
+        period = period or CancelPeriod()
         return await cancel_where(
             self._cluster,
             selection,
             partitions,
             dry_run=bool(dry_run),
             withdraw=withdraw,
-            period=period or CancelPeriod(),
+            period=period,
+            cancel_id=period.cancel_id or self._ids.token().hex(),
         )
 
     async def restore_cancelled(
@@ -610,8 +613,9 @@ class Client:
         end: Time | None = None,
         overdue: Overdue | None = None,
         dry_run: bool = False,
+        cancel_id: str | None = "",
     ) -> RestoreResult:
-        """Make the events that were cancelled in [since, until) pending again.
+        """Make the events of one bulk cancel, or all cancelled in [since, until), pending again.
 
         They keep their ids, keys, content, due times and expiry. This works for the topic's dedup
         window after a cancellation, and is safe to repeat. The result counts what was left alone.
@@ -625,13 +629,16 @@ class Client:
             end: Restore only events due before this time.
             overdue: What happens to events whose due time has passed: "deliver" or "skip".
             dry_run: Only count.
+            cancel_id: From a `CancelPeriod`. Events that were cancelled again since are left alone.
 
         Raises:
+            InvalidArgument: `cancel_id` is None or malformed.
             Conflict: some events are overdue, and `overdue` is not given. Nothing was restored.
             NotFound: no such topic.
         """
         if overdue not in (None, *OVERDUE_CHOICES):
             raise InvalidArgument(f'overdue must be "deliver" or "skip", not {overdue!r}')
+        kind = restore_request(cancel_id)
         now_ms, selection = self._seams.now_ms, self._pending_filter(topic, start, end, key)
         since_ms = MIN_TIME_MS if since is None else time_ms("since", since, now_ms)
         until_ms = MAX_TIME_MS + 1 if until is None else time_ms("until", until, now_ms)
@@ -642,9 +649,7 @@ class Client:
             return await restore(
                 self._cluster,
                 partitions,
-                lambda index, after: m.RestoreCancelled(
-                    0, topic, index, *fields, after, self._ids.token()
-                ),
+                lambda index, after: kind(0, topic, index, *fields, after, self._ids.token()),
             )
 
         if dry_run:

@@ -75,18 +75,20 @@ async def cancel_where(
     dry_run: bool,
     withdraw: type[m.WithdrawWhere] | None,
     period: CancelPeriod,
+    cancel_id: str,
 ) -> int:
     """Cancel the matching pending events, `withdraw` the fired ones, and return their number."""
     total, kind = 0, withdraw or m.CancelWhere
     for index in range(partitions):
+        where = selection.topic, index, *selection.criteria
         after: Any = None  # Each kind of request has its own cursor.
         while True:
             sent_s = anyio.current_time()
             reply: m.CancelledWhere | m.WithdrawnWhere = await cluster.call(
-                kind(0, selection.topic, index, *selection.criteria, after, MAX_PAGE_ROWS, dry_run)
+                kind(0, *where, after, MAX_PAGE_ROWS, dry_run, cancel_id)
             )
             total += reply.count
-            period.include(reply, sent_s)
+            period.include(reply, sent_s, cancel_id)
             after = reply.next
             if after is None:
                 break

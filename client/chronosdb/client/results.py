@@ -67,6 +67,8 @@ class RestoreResult(msgspec.Struct, frozen=True):
     forgotten: int = 0
     #: If retention has deleted the start of the period, the time at which the log begins (epoch ms).
     searched_from: int | None = None
+    #: Cancelled once more after the bulk cancel that is being undone by its id.
+    cancelled_again: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

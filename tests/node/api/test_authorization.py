@@ -46,6 +46,10 @@ REQUESTS = [
         m.RestoreCancelled(0, "idle", 0, 0, 1, 0, 1, None, False, False, None, bytes(16)),
         "change topic idle",
     ),
+    (
+        m.UndoCancel(0, "idle", 0, 0, 1, 0, 1, None, False, False, None, bytes(16), "a" * 32),
+        "change topic idle",
+    ),
     (m.GetStory(0, "idle", 0, b"a"), "read topic idle"),
     (m.ListGroupEvents(0, "t", 0, "g", None, 0, 1), "read topic t"),
     (m.RetryNow(0, "t", 0, "g", None, 0), "change topic t"),

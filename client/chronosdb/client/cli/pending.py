@@ -11,7 +11,14 @@ from typing import Any, Final, TypeVar
 import click
 from msgspec.structs import asdict
 
-from chronosdb.client import CancelPeriod, ChangeResult, Client, Conflict, StoredEvent
+from chronosdb.client import (
+    CancelPeriod,
+    ChangeResult,
+    Client,
+    Conflict,
+    RestoreResult,
+    StoredEvent,
+)
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
 from chronosdb.client.cli.exits import Exit, Failure
@@ -23,7 +30,7 @@ from chronosdb.client.cli.time_options import (
     tz_option,
 )
 from chronosdb.client.cli.values import bytes_text, format_time, parsed_by
-from chronosdb.client.restoring import OVERDUE_CHOICES, Overdue
+from chronosdb.client.restoring import OVERDUE_CHOICES, Overdue, check_cancel_id
 from chronosdb.wire.times import parse_delay_ms
 
 F = TypeVar("F", bound=Callable[..., object])
@@ -32,6 +39,7 @@ _LEFT_ALONE: Final = {
     "overdue": "overdue (see --overdue)",
     "replaced": "replaced",
     "id_in_use": "already restored, or with an id that is in use again",
+    "cancelled_again": "cancelled again since",
     "erased": "erased",
     "expired": "expired",
     "forgotten": "cancelled before the dedup window",
@@ -203,6 +211,8 @@ def _undo_command(topic: str, period: CancelPeriod, where: dict[str, Any]) -> st
         return None
     options = {"since": period.since_ms, "until": period.until_ms, **where}
     options["key"] = where["key"] and os.fsdecode(where["key"])
+    if period.cancel_id is not None:
+        options = {"cancel-id": period.cancel_id}
     words = [f"--{name}={value}" for name, value in options.items() if value is not None]
     words = [*words, "--", topic] if topic.startswith("-") else [topic, *words]
     return shlex.join(["chronos", "pending", "restore", *words])
@@ -211,12 +221,17 @@ def _undo_command(topic: str, period: CancelPeriod, where: dict[str, Any]) -> st
 @pending.command()
 @click.argument("topic")
 @click.option(
+    "--cancel-id",
+    callback=parsed_by(check_cancel_id),
+    metavar="ID",
+    help="Only the events of the bulk cancel that printed this id, unless cancelled again since.",
+)
+@click.option(
     "--since",
     "since_ms",
     callback=parsed_by(cli_bound),
     metavar="TIME",
-    required=True,
-    help="Only events cancelled at or after this time.",
+    help="Only events cancelled at or after this time. Required without --cancel-id.",
 )
 @click.option(
     "--until",
@@ -238,7 +253,8 @@ def restore(
     app: App,
     topic: str,
     *,
-    since_ms: int,
+    cancel_id: str | None,
+    since_ms: int | None,
     until_ms: int | None,
     start_ms: int | None,
     end_ms: int | None,
@@ -250,12 +266,16 @@ def restore(
 
     They keep their ids, keys, content, due times and expiry. Events that were replaced, erased or
     expired, or whose id is in use again, are counted and left alone, so repeating this is safe.
-    Cancelling an event that is already cancelled leaves no record, so repeat such cancels afterwards.
+    Without --cancel-id, all cancels of the period are undone, even those that were repeated since.
 
     It works for the topic's dedup window after a cancellation: 7 days by default. To see what was
     cancelled when, run `chronos replay TOPIC --by cancelled`.
     """
     where: dict[str, Any] = {"start": start_ms, "end": end_ms, "key": _key(key)}
+    if cancel_id is not None:
+        where["cancel_id"] = cancel_id
+    elif since_ms is None:
+        raise click.UsageError("No events selected: pass --cancel-id or --since.")
     where |= {"since": since_ms, "until": until_ms, "overdue": overdue, "dry_run": dry_run}
     try:
         result = app.run(lambda db: db.restore_cancelled(topic, **where))
@@ -268,6 +288,14 @@ def restore(
             " them cancelled",
             Exit.CONFLICT,
         ) from None
+    if cancel_id is not None and result == RestoreResult():
+        app.output.note(
+            "no events found: check the topic and the id, which lasts for the dedup window"
+        )
+    _show_restored(app, topic, result, dry_run=dry_run)
+
+
+def _show_restored(app: App, topic: str, result: RestoreResult, *, dry_run: bool) -> None:
     if app.json:
         app.output.json({"topic": topic, **asdict(result), "dry_run": dry_run})
         return

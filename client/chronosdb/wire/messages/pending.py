@@ -84,6 +84,10 @@ class Change(PartitionRequest[Changed], frozen=True, array_like=True, tag=28):
     key: Key | None = None
 
 
+#: Names a bulk cancel in all its pages, partitions and retries.
+CancelId: TypeAlias = Annotated[str, Meta(min_length=32, max_length=32)]
+
+
 class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):
     """The number of events cancelled, and the cursor `next` to continue from (None if done).
 
@@ -93,6 +97,8 @@ class CancelledWhere(Answer, frozen=True, array_like=True, tag=38):
     count: Count
     next: Place | None
     now_ms: Millis | None = None
+    #: Whether the request's `cancel_id` can undo it, which needs feature level 4.
+    has_id: bool = False
 
 
 class CancelWhere(PartitionRequest[CancelledWhere], frozen=True, array_like=True, tag=37):
@@ -104,6 +110,7 @@ class CancelWhere(PartitionRequest[CancelledWhere], frozen=True, array_like=True
     after: Place | None
     limit: PageRows
     dry_run: bool
+    cancel_id: CancelId | None = None
 
 
 class RestoreCounts(Struct, frozen=True, array_like=True):
@@ -117,6 +124,7 @@ class RestoreCounts(Struct, frozen=True, array_like=True):
     expired: Count = 0
     #: Cancelled before the dedup window.
     forgotten: Count = 0
+    cancelled_again: Count = 0
 
 
 class Restored(Answer, frozen=True, array_like=True, tag=346):
@@ -154,3 +162,12 @@ class RestoreCancelled(PartitionRequest[Restored], frozen=True, array_like=True,
     def has_filter(self) -> bool:
         """Whether it selects by key or due time, which erased and deleted events do not have."""
         return self.key is not None or self.start_ms > MIN_TIME_MS or self.end_ms <= MAX_TIME_MS
+
+
+class UndoCancel(RestoreCancelled, frozen=True, array_like=True, tag=347):
+    """Restore only what one bulk cancel took, except the events that were cancelled again since."""
+
+    level = 4
+    feature = "undoing a cancel by its id"
+
+    cancel_id: CancelId

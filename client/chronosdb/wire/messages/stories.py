@@ -19,7 +19,7 @@ from chronosdb.wire.messages.base import (
 )
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS
 from chronosdb.wire.messages.events import GetReply
-from chronosdb.wire.messages.pending import Changed, PageRows
+from chronosdb.wire.messages.pending import CancelId, Changed, PageRows
 
 #: The events in one `GroupEventsPage`, each of which may have a traceback.
 MAX_GROUP_EVENTS: Final = 100
@@ -181,6 +181,7 @@ class WithdrawnWhere(Answer, frozen=True, array_like=True, tag=338):
     next: WithdrawPlace | None
     #: As in `CancelledWhere`; None for a page of fired events.
     now_ms: Millis | None = None
+    has_id: bool = False
 
 
 class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=True, tag=337):
@@ -195,6 +196,7 @@ class WithdrawWhere(PartitionRequest[WithdrawnWhere], frozen=True, array_like=Tr
     after: WithdrawPlace | None
     limit: PageRows
     dry_run: bool
+    cancel_id: CancelId | None = None
 
 
 class WithdrawRetriesWhere(WithdrawWhere, frozen=True, array_like=True, tag=344):

@@ -7,6 +7,7 @@ tells whether its id was used again, which is also what makes a repeated restore
 from __future__ import annotations
 
 from collections import Counter
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -17,6 +18,7 @@ from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Int64s
 from chronosdb.node.partition.stored.page import fitting
+from chronosdb.node.partition.writing import cancel_receipts
 from chronosdb.node.partition.writing.restore import RestoreProposal
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.node.replay.cancel_scan import Cancels, CancelScan
@@ -41,7 +43,8 @@ class Restorer:
         self._locator = locator
 
     def serve(self) -> None:
-        """Register the handler of `RestoreCancelled`."""
+        """Register the handler of `RestoreCancelled` and `UndoCancel`."""
+        self._broker.router.serve(m.UndoCancel, self._restore, SCAN)
         self._broker.router.serve(m.RestoreCancelled, self._restore, SCAN)
 
     async def _restore(self, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
@@ -53,7 +56,13 @@ class Restorer:
         start = await leader.events.in_thread(
             partial(first_place, history, replay, leader.id.topic_id)
         )
-        scan = CancelScan(history, start, start.until, span, follows=False)
+        token = None
+        if isinstance(request, m.UndoCancel):
+            token = cancel_receipts.bulk_token(request.cancel_id)
+            if (began_ms := await leader.read(leader.state.receipts.get, token)) is None:
+                return m.Restored(NO_REQUEST, m.RestoreCounts(), None, None)
+            span = Span(max(span.start_ms, began_ms), span.end_ms)
+        scan = CancelScan(history, start, start.until, span, follows=False, token=token)
         found, counts = await scan.step(), Counter[str]()
         at_ms, mark, has_ended = scan.at_ms, scan.mark, scan.has_ended
         if len(found.offsets):
@@ -73,9 +82,13 @@ class Restorer:
         )
 
     async def _restore_page(
-        self, leader: Partition, request: m.RestoreCancelled, found: Cancels, batch: EventBatch
+        self, leader: Partition, request: m.RestoreCancelled, found: Cancels, published: EventBatch
     ) -> Counter[str]:
-        """Restore what can be restored of `batch`, the first events of `found`; count outcomes."""
+        """Restore what can be restored of `published`, the first events of `found`; count outcomes."""
+        batch = await _with_latest_dues(leader, found.offsets, published)
+        is_barred = partial(_is_barred, request, found, batch)
+        receipt = leader.state.receipts.get
+        barred = [await leader.read(is_barred, receipt, row) for row in range(batch.count)]
         offsets, ids = found.offsets[: batch.count].tolist(), batch.ids()
         holders = await leader.read(leader.state.dedup.find, ids) or [None] * len(ids)
         elsewhere = await self._used_at_home(leader, batch)
@@ -96,6 +109,7 @@ class Restorer:
                 or is_outdated(ids[row], request.topic, schedules),
                 "forgotten": holders[row] is None or found.times_ms.item(row) <= window_start_ms,
                 "id_in_use": is_superseded or row in elsewhere,
+                "cancelled_again": barred[row],
                 "expired": expires_ms is not None and expires_ms <= now_ms,
                 "overdue": due_ms <= now_ms and not request.overdue,
             }
@@ -106,7 +120,14 @@ class Restorer:
         # A repeated request finds the ids of its first attempt in use, and gets that count again.
         rows = {row: offsets[row] for row, one in enumerate(outcomes) if one == "restored"}
         if not request.dry_run and (rows or counts["id_in_use"]):
-            restore = partial(RestoreProposal, batch, rows, request.token)
+            restore = partial(
+                RestoreProposal,
+                published,
+                rows,
+                request.token,
+                latest=batch,
+                is_barred=lambda staging, row: is_barred(staging.receipt, row),
+            )
             stored: int = await await_callback(lambda done: leader.committer.submit(restore(done)))
             counts["id_in_use"] = max(0, counts["id_in_use"] + len(rows) - stored)
             counts["restored"] = stored
@@ -126,7 +147,7 @@ class Restorer:
 
 
 async def _read(leader: Partition, offsets: Int64s) -> EventBatch:
-    """Read as many of the events as fit into one record, with their latest due times."""
+    """Read as many of the events as fit into one record."""
     nbytes, builder = min(_PAGE_BYTES, leader.transaction_bytes // 2), BatchBuilder()
     is_full = False
     while builder.count < len(offsets) and not is_full:
@@ -135,6 +156,24 @@ async def _read(leader: Partition, offsets: Int64s) -> EventBatch:
             builder.add(page.batch, 0, stop)
             if is_full := stop < page.batch.count or builder.nbytes >= nbytes:
                 break
-    batch = EventBatch(builder.build())
+    return EventBatch(builder.build())
+
+
+def _is_barred(
+    request: m.RestoreCancelled,
+    found: Cancels,
+    batch: EventBatch,
+    receipt: Callable[[bytes], int | None],
+    row: int,
+) -> bool:
+    """Tell whether an undo must leave an event alone, because it was cancelled again."""
+    if not isinstance(request, m.UndoCancel):
+        return False
+    return cancel_receipts.was_repeated(
+        receipt, found.offsets.item(row), batch.key(row), found.marks.item(row)
+    )
+
+
+async def _with_latest_dues(leader: Partition, offsets: Int64s, batch: EventBatch) -> EventBatch:
     due_ms = await leader.read(latest_dues, leader.history(), offsets[: batch.count], batch)
     return batch.with_due(due_ms)

@@ -7,7 +7,7 @@ and so do the requests that name the event by its original id.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
@@ -31,6 +31,7 @@ from chronosdb.node.groups.outcomes import (
     settled_state,
 )
 from chronosdb.node.partition.partition import Found, Partition
+from chronosdb.node.partition.reading.fetcher import READ_BYTES
 from chronosdb.node.partition.stored.delivery import FRAME_BYTES
 from chronosdb.node.partition.stored.firing import Firing
 from chronosdb.node.partition.stored.targeted import as_published
@@ -181,6 +182,7 @@ class Stories:
         group, following = request.group, None
         await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = [await self._position(leader, group, one) for one in request.ids or ()]
+        positions += await _replaced_retries(leader, group, request.ids or ())
         if group not in leader.state.groups:
             return m.RetriedNow(NO_REQUEST, 0, None)
         if request.ids is None:
@@ -256,6 +258,30 @@ def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
         for first, stop, _ in queue.next_leases(start, limit):
             positions += range(first, min(stop, first + limit))
     return sorted(positions)[:limit]
+
+
+async def _replaced_retries(leader: Partition, group: str, ids: Sequence[bytes]) -> list[int]:
+    """Return the positions of waiting retries with these ids, which may now name later events.
+
+    Only the newest event of an id is indexed, so the waiting events have to be read.
+    """
+    if not ids or not leader.state.receipts.is_used:  # Every replacement leaves a receipt.
+        return []
+    if await leader.read(leader.state.dedup.find, ids) is None:
+        return []
+    wanted = set(ids)
+    found: list[int] = []
+    start = 0
+    while group in leader.state.groups:
+        positions = next_retries(leader, group, start, _RETRY_ROWS)["position"].tolist()
+        if not positions:
+            break
+        runs = list(_positions(positions))
+        _, pages = await leader.events.at_positions(runs, READ_BYTES, skip_lost=True)
+        read = [as_published(page.batch, i)[1] for page in pages for i in range(page.batch.count)]
+        found += [at for at, row in zip(positions, read, strict=False) if row.message_id in wanted]
+        start = positions[len(read) - 1] + 1
+    return found
 
 
 def _retries_at(leader: Partition, group: str, positions: Collection[int]) -> RetryRows:

@@ -97,11 +97,16 @@ class Withdrawer:
         self, leader: Partition, request: m.WithdrawWhere, wanted: pending.Range
     ) -> m.WithdrawnWhere:
         after = request.after and request.after[1:]
-        count, place = await pending.cancel(
-            leader, wanted, after, request.limit, dry_run=request.dry_run
+        count, place, has_id = await pending.cancel(
+            leader,
+            wanted,
+            after,
+            request.limit,
+            dry_run=request.dry_run,
+            cancel_id=request.cancel_id,
         )
         following = (True, 0, leader.committer.end_position) if place is None else (False, *place)
-        return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms)
+        return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms, has_id)
 
     def _first_unsettled(self, leader: Partition) -> int:
         first, groups = leader.state.trimmed_position, leader.state.groups

@@ -30,7 +30,6 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.changes import (
-    CancelManyProposal,
     ChangeOutcome,
     ChangeProposal,
 )
@@ -434,18 +433,6 @@ class Partition:
             outcome(error)
 
         self.committer.submit(proposals.retry(name, saved, rows, written))
-
-    def cancel_many(
-        self, offsets: Sequence[int], due_ms: range, outcome: Callable[[int | ChronosError], None]
-    ) -> None:
-        """Cancel the events at `offsets`, and pass the number cancelled to a callback.
-
-        An event is skipped if it is no longer pending, or if its due time is outside `due_ms`.
-
-        Raises:
-            Overloaded: the node is stopping.
-        """
-        self.committer.submit(CancelManyProposal(offsets, due_ms, outcome))
 
     async def _commit_until_stopped(self, scope: trio.CancelScope) -> None:
         async with trio.open_nursery() as nursery:

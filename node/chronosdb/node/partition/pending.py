@@ -10,7 +10,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from typing import Final
+from typing import Final, NamedTuple
 
 import numpy as np
 import trio
@@ -22,7 +22,10 @@ from chronosdb.node.partition.stored.due import Due, Int64s, joined
 from chronosdb.node.partition.stored.page import Page as EventPage
 from chronosdb.node.partition.views.slices import PARTS_MAX
 from chronosdb.node.partition.views.timers import Timers
+from chronosdb.node.partition.writing.changes import CancelManyProposal
 from chronosdb.node.runtime.future import await_callback
+from chronosdb.raft import FeatureLevel
+from chronosdb.wire.limits import MAX_TIME_MS, MIN_TIME_MS
 
 #: Timers read at a time. The number doubles within a request, because larger reads are cheaper.
 _STEP: Final = 4096
@@ -84,15 +87,52 @@ async def count(partition: Partition, wanted: Range) -> int:
     return total
 
 
+class Cancelled(NamedTuple):
+    """The outcome of one page of a bulk cancel."""
+
+    events: int
+    #: The cursor of the next page.
+    next: tuple[int, int] | None
+    #: Whether the cancel's id can undo it.
+    has_id: bool
+
+
 async def cancel(
-    partition: Partition, wanted: Range, after: tuple[int, int] | None, limit: int, *, dry_run: bool
-) -> tuple[int, tuple[int, int] | None]:
-    """Cancel one `page` of events; return their number, and the next page's cursor."""
+    partition: Partition,
+    wanted: Range,
+    after: tuple[int, int] | None,
+    limit: int,
+    *,
+    dry_run: bool,
+    cancel_id: str | None,
+) -> Cancelled:
+    """Cancel one `page` of events."""
+    has_receipts = partition.committer.feature_level() >= FeatureLevel.V4
+    has_id = has_receipts and cancel_id is not None
+    is_repeat = has_receipts and after is None and await _repeats_key(partition, wanted)
     found = await page(partition, wanted, after, limit)
-    if dry_run or not found.rows.size:
-        return found.rows.size, found.next
-    offsets, due_ms = found.rows.offsets.tolist(), range(wanted.start_ms, wanted.end_ms)
-    return await await_callback(partial(partition.cancel_many, offsets, due_ms)), found.next
+    if dry_run or not (found.rows.size or is_repeat):
+        return Cancelled(found.rows.size, found.next, has_id)
+    proposal = partial(
+        CancelManyProposal,
+        found.rows.offsets.tolist(),
+        range(wanted.start_ms, wanted.end_ms),
+        cancel_id=cancel_id if has_id else None,
+        repeated_key=wanted.key if is_repeat else None,
+    )
+    count: int = await await_callback(lambda done: partition.committer.submit(proposal(done)))
+    return Cancelled(count, found.next, has_id)
+
+
+async def _repeats_key(partition: Partition, wanted: Range) -> bool:
+    """Tell whether a range is all of a key's events, and some of those may be cancelled."""
+    is_whole = wanted.start_ms <= MIN_TIME_MS and wanted.end_ms > MAX_TIME_MS
+    if wanted.key is None or not is_whole or not len(partition.state.timers.cancelled):
+        return False
+    found = await partition.events.with_key(wanted.key)
+    if found is None or found.size == FOUND_MAX:
+        return True
+    return found.size > 0 and len(partition.history().cancelled(found.offsets)) > 0
 
 
 class _Scan:

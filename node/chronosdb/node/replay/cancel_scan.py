@@ -39,11 +39,20 @@ class Cancels(NamedTuple):
 
 
 class CancelScan(Scan):
-    """Lists the events that were cancelled within a time range."""
+    """Lists the events that were cancelled within a time range, optionally by one bulk cancel."""
 
     def __init__(
-        self, history: History, place: m.ReplayPlace, stop_lsn: int, span: Span, *, follows: bool
+        self,
+        history: History,
+        place: m.ReplayPlace,
+        stop_lsn: int,
+        span: Span,
+        *,
+        follows: bool,
+        token: bytes | None = None,
     ) -> None:
+        #: The token of that bulk cancel's receipts.
+        self._token = token
         self._history = history
         #: The time and the mark up to which the log was scanned.
         self.at_ms, self.mark = max(place.at, span.start_ms), place.offset
@@ -105,7 +114,7 @@ class CancelScan(Scan):
     def _collect(self, record: Record, rows: list[tuple[int, int, int]]) -> bool:
         """Add a record's cancellations after the mark to `rows`. Return whether all have fitted."""
         self.at_ms, is_done = record.ts_ms, True
-        if record.kind in _CANCELLING:
+        if record.kind in _CANCELLING and self._is_selected(record):
             parts = (part for part in records.parts(record) if part.kind == Kind.CANCEL)
             offsets = sorted(at for part in parts for at in records.read_cancel(part).tolist())
             skip = max(0, self.mark - record.lsn)
@@ -115,3 +124,9 @@ class CancelScan(Scan):
             is_done = skip + len(wanted) >= len(offsets)
         self.mark = record.next_lsn if is_done else rows[-1][1]
         return is_done
+
+    def _is_selected(self, record: Record) -> bool:
+        if self._token is None:
+            return True
+        receipts = (part for part in records.parts(record) if part.kind == Kind.RECEIPT)
+        return any(records.read_receipt(part).token == self._token for part in receipts)

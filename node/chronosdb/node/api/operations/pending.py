@@ -70,10 +70,11 @@ class PendingOperations(BaseSession):
         after: tuple[int, int] | None = None,
         limit: int,
         dry_run: bool = False,
+        cancel_id: str | None = None,
     ) -> m.CancelledWhere:
         """Cancel up to `limit` pending events due in [start_ms, end_ms)."""
         request = m.CancelWhere(
-            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run
+            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run, cancel_id
         )
         return await self._on_leader(request)
 
@@ -95,15 +96,35 @@ class PendingOperations(BaseSession):
     ) -> m.Restored:
         """Make a page of the events cancelled in [since_ms, until_ms) pending again."""
         self._require(m.RestoreCancelled)
-        if until_ms < since_ms:
-            raise InvalidArgument(
-                "the period ends before it begins: until must not be before since"
-            )
+        _check_period(since_ms, until_ms)
         selection = since_ms, until_ms, start_ms, end_ms, key
         request = m.RestoreCancelled(
             NO_REQUEST, topic, partition, *selection, overdue, dry_run, after, token
         )
         return await self._on_leader(request)
+
+    @operation(Action.CHANGE, on_topic, m.UndoCancel, audited=True)
+    async def undo_cancel(
+        self,
+        topic: str,
+        partition: int,
+        *,
+        cancel_id: str,
+        since_ms: int,
+        until_ms: int,
+        start_ms: int,
+        end_ms: int,
+        key: bytes | None = None,
+        overdue: bool = False,
+        dry_run: bool = False,
+        after: m.ReplayPlace | None = None,
+        token: bytes,
+    ) -> m.Restored:
+        """Do what `restore_cancelled` does, for the events of one bulk cancel."""
+        self._require(m.UndoCancel)
+        _check_period(since_ms, until_ms)
+        fields = since_ms, until_ms, start_ms, end_ms, key, overdue, dry_run, after, token
+        return await self._on_leader(m.UndoCancel(NO_REQUEST, topic, partition, *fields, cancel_id))
 
     @operation(Action.CHANGE, on_topic, RescheduleWhere, audited=True)
     async def reschedule_where(
@@ -131,6 +152,11 @@ def serve(router: Router) -> None:
     router.serve(RescheduleWhere, _reschedule, SCAN)
 
 
+def _check_period(since_ms: int, until_ms: int) -> None:
+    if until_ms < since_ms:
+        raise InvalidArgument("the period ends before it begins: until must not be before since")
+
+
 async def _list(leader: Partition, request: m.ListPending) -> m.PendingPage:
     return await _read_page(leader, await _select(leader, request), request.page_bytes)
 
@@ -143,9 +169,14 @@ async def _count(leader: Partition, request: m.CountPending) -> m.Counted:
 async def _cancel(leader: Partition, request: m.CancelWhere) -> m.CancelledWhere:
     wanted = pending.Range(request.start_ms, request.end_ms, request.key)
     done = await pending.cancel(
-        leader, wanted, request.after, request.limit, dry_run=request.dry_run
+        leader,
+        wanted,
+        request.after,
+        request.limit,
+        dry_run=request.dry_run,
+        cancel_id=request.cancel_id,
     )
-    return m.CancelledWhere(NO_REQUEST, *done, leader.now_ms)
+    return m.CancelledWhere(NO_REQUEST, done.events, done.next, leader.now_ms, done.has_id)
 
 
 async def _reschedule(leader: Partition, request: RescheduleWhere) -> RescheduledWhere:

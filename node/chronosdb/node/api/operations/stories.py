@@ -93,11 +93,12 @@ class StoryOperations(BaseSession):
         after: WithdrawPlace | None = None,
         limit: int,
         dry_run: bool = False,
+        cancel_id: str | None = None,
     ) -> m.WithdrawnWhere:
         """Cancel or withdraw up to `limit` events due in [start_ms, end_ms)."""
         self._require(m.WithdrawWhere)
         request = m.WithdrawWhere(
-            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run
+            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run, cancel_id
         )
         return await self._on_leader(request)
 
@@ -113,11 +114,12 @@ class StoryOperations(BaseSession):
         after: WithdrawPlace | None = None,
         limit: int,
         dry_run: bool = False,
+        cancel_id: str | None = None,
     ) -> m.WithdrawnWhere:
         """Do what `withdraw_where` does, and also stop the waiting retries of those events."""
         self._require(m.WithdrawRetriesWhere)
         request = m.WithdrawRetriesWhere(
-            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run
+            NO_REQUEST, topic, partition, start_ms, end_ms, key, after, limit, dry_run, cancel_id
         )
         return await self._on_leader(request)
 

@@ -276,6 +276,7 @@ _STATISTICS: Final = {
     "since": "The first cancel time of the period.",
     "until": "The end of the period of cancel times, which is not part of it.",
     "overdue": "Whether events whose due time has passed are delivered at once or skipped.",
+    "cancel_id": "The id of a bulk cancel, which undoes exactly that one. Needs feature level 4.",
     "left_alone": "The events that were not restored, counted by reason.",
     "searched_from": "The time at which the log begins, if that is within the period, in epoch ms.",
     "cancelled_ts": "When the event was cancelled, in epoch ms. Only a replay by cancel time has it.",

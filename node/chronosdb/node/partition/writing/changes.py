@@ -14,6 +14,7 @@ import numpy as np
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.views.event_state import EventState
+from chronosdb.node.partition.writing import cancel_receipts
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.runtime.loop_reads import ReadNeeded
@@ -76,6 +77,9 @@ class ChangeProposal:
         event_state = staging.event_state(offset)
         if event_state is not EventState.PENDING:
             self._change = "cancelled" if event_state is EventState.CANCELLED else "already_fired"
+            is_repeat = self._change == "cancelled" and self._due_ms is None
+            if is_repeat and cancel_receipts.is_new_repeat(staging, offset):
+                return cancel_receipts.note_repeats(staging, [offset])[0]
             return None
         if self._due_ms is None:
             return self._cancel(staging, offset)
@@ -136,6 +140,7 @@ class CancelManyProposal:
     """Cancels the given events that are still pending and due within a time range.
 
     The range is checked again because an event may have been rescheduled since the lookup.
+    `repeated_key` is a key whose events that are cancelled already count as cancelled again.
     """
 
     sheddable = False
@@ -143,8 +148,16 @@ class CancelManyProposal:
     acks = Acks.QUORUM
 
     def __init__(
-        self, offsets: Sequence[int], due_ms: range, outcome: Callable[[int | ChronosError], None]
+        self,
+        offsets: Sequence[int],
+        due_ms: range,
+        outcome: Callable[[int | ChronosError], None],
+        *,
+        cancel_id: str | None,
+        repeated_key: bytes | None,
     ) -> None:
+        self._cancel_id = cancel_id
+        self._repeated_key = repeated_key
         self._offsets = offsets
         self._due_ms = due_ms
         self._outcome = outcome
@@ -154,16 +167,27 @@ class CancelManyProposal:
     def decide(self, staging: Staging) -> Draft | None:
         pending = [o for o in self._offsets if self._is_wanted(staging, o)]
         self._count = len(pending)
-        staging.cancel(pending)
-        if not pending:
-            return None
-        return records.cancel(np.array(pending, np.int64), staging.now_ms, staging.epoch)
+        parts = []
+        if self._repeated_key is not None and not self._has_begun(staging):
+            parts.append(cancel_receipts.note_key(staging, self._repeated_key))
+        if pending and self._cancel_id is not None:
+            parts.append(cancel_receipts.note_bulk(staging, self._cancel_id))
+        if pending:
+            staging.cancel(pending)
+            parts.append(records.cancel(np.array(pending, np.int64), staging.now_ms, staging.epoch))
+        return records.atomic(parts) if len(parts) > 1 else next(iter(parts), None)
 
     def committed(self) -> None:
         self._outcome(self._count)
 
     def refused(self, error: ChronosError) -> None:
         self._outcome(error)
+
+    def _has_begun(self, staging: Staging) -> bool:
+        """Tell whether this is a retry, which must not count as cancelling its own events again."""
+        if self._cancel_id is None:
+            return False
+        return staging.receipt(cancel_receipts.bulk_token(self._cancel_id)) is not None
 
     def _is_wanted(self, staging: Staging, offset: int) -> bool:
         if staging.event_state(offset) is not EventState.PENDING:

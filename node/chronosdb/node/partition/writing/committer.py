@@ -450,7 +450,14 @@ class Committer:
             slide()
         next_offset = self._log.next_offset
         staging = Staging(
-            now_ms, state, state.epoch, self._events, next_offset, self._limits, slide
+            now_ms,
+            state,
+            state.epoch,
+            self._events,
+            next_offset,
+            self._limits,
+            slide,
+            self.feature_level,
         )
         decisions = Decisions(staging)
         for item in gather_singles(proposals) if proposals else ():

@@ -12,6 +12,7 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
+from chronosdb.node.partition.writing import cancel_receipts
 from chronosdb.node.partition.writing.changes import check_reschedule
 from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.wal import Draft
@@ -53,6 +54,7 @@ class EffectPlan:
         self._new: list[int] = []
         self._new_ids: dict[bytes, int] = {}
         self._cancelled: set[int] = set()
+        self._cancelled_again: set[int] = set()
         self._moved: dict[int, int] = {}
         #: The effects that cannot be applied, by index. The plan leaves them out.
         self.rejected: dict[int, ChronosError] = {}
@@ -76,7 +78,7 @@ class EffectPlan:
 
     @property
     def nbytes(self) -> int:
-        """The size of the bodies that `stage` returns."""
+        """The size of the bodies that `stage` returns, without the receipts of repeated cancels."""
         ends, batch = self._batch.body_ends, self._batch
         events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
         return events + 16 * len(self._moved) + 8 * len(self._cancelled)
@@ -108,7 +110,7 @@ class EffectPlan:
         if cancelled := sorted(self._cancelled):
             staging.cancel(cancelled)
             parts.append(records.cancel(np.array(cancelled, np.int64), now_ms, epoch))
-        return parts
+        return [*parts, *cancel_receipts.note_repeats(staging, sorted(self._cancelled_again))]
 
     def _apply(self, i: int, offset: int | None) -> None:
         """Add effect `i` to the plan. `offset` is that of the newest event with its id."""
@@ -129,6 +131,7 @@ class EffectPlan:
             self._new_ids[self._ids[i]] = self._first_offset + len(self._new)
             self._new.append(i)
         if offset is None or not is_pending:
+            self._note_repeat(i, offset)
             return
         if verb == Verb.RESCHEDULE:
             staging.limits.check_due(due_ms, staging.now_ms)
@@ -136,6 +139,18 @@ class EffectPlan:
             self._moved[offset] = due_ms
         else:
             self._cancelled.add(offset)
+
+    def _is_repeat(self, i: int, offset: int) -> bool:
+        """Tell whether effect `i` cancels an event that was cancelled before."""
+        if self._verbs[i] != Verb.CANCEL or offset >= self._first_offset:
+            return False
+        return self._staging.event_state(offset) is EventState.CANCELLED
+
+    def _note_repeat(self, i: int, offset: int | None) -> None:
+        if offset is None or not (self._is_repeat(i, offset) and self._may_change(i, offset)):
+            return
+        if cancel_receipts.is_new_repeat(self._staging, offset):
+            self._cancelled_again.add(offset)
 
     def _may_change(self, i: int, offset: int) -> bool:
         """Tell whether effect `i` has the key of a pending event. Raises Conflict for a replacement.
@@ -176,7 +191,7 @@ class EffectPlan:
     def _needs_content(self, i: int, offset: int) -> bool:
         """Tell whether a change depends on the key or the expiry of the event that has its id."""
         is_checked = self._verbs[i] == Verb.RESCHEDULE or self._batch.key_len[i] > 0
-        return is_checked and self._is_pending(offset)
+        return is_checked and (self._is_pending(offset) or self._is_repeat(i, offset))
 
     def _read_existing(self, known: list[int | None]) -> None:
         """Raise one ReadNeeded for all the existing events that are needed and not in memory."""

@@ -5,8 +5,12 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
+import numpy as np
+
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Stored
+from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
@@ -32,14 +36,23 @@ class RestoreProposal:
         originals: Mapping[int, int],
         token: bytes,
         outcome: Callable[[int | ChronosError], None],
+        *,
+        latest: EventBatch,
+        is_barred: Callable[[Staging, int], bool],
     ) -> None:
-        """Prepare to copy some rows of `batch`. `originals` maps them to their offsets."""
+        """Prepare to copy the rows of `batch` that `originals` maps to offsets, unless barred by now.
+
+        `latest` is the batch with its latest due times. A copy is published as its original was and
+        then moved, so that a repeat of the original publish is still a duplicate.
+        """
+        self._latest = latest
+        self._is_barred = is_barred
         self._batch = batch
         self._originals = originals
         self._token = token
         self._outcome = outcome
         self._count = 0
-        self.nbytes = len(batch.blob) + _OVERHEAD
+        self.nbytes = len(batch.blob) + 16 * len(originals) + _OVERHEAD
 
     def decide(self, staging: Staging) -> Draft | None:
         earlier, ids = staging.receipt(self._token), self._batch.ids()
@@ -47,21 +60,38 @@ class RestoreProposal:
         rows = [
             row
             for row, offset in self._originals.items()
-            if holders[row] == offset and staging.state.may_show(offset)
+            if holders[row] == offset
+            and staging.state.may_show(offset)
+            and not self._is_barred(staging, row)
         ]
         self._count = len(rows) + (earlier or 0)
         if not rows:
             return None
         batch, start = self._batch.select(rows), staging.next_offset
         offsets = {ids[row]: offset for offset, row in enumerate(rows, start)}
-        staging.add(Stored(batch, start, staging.now_ms), offsets)
-        draft = records.publish(batch, staging.now_ms, staging.epoch)
-        if earlier is not None:
-            return draft
-        return records.atomic([draft, staging.add_receipt(self._token, len(rows))])
+        latest = self._latest.select(rows)
+        staging.add(Stored(batch, start, staging.now_ms), offsets, moved=latest)
+        parts = [records.publish(batch, staging.now_ms, staging.epoch)]
+        parts += _stage_moves(staging, batch, latest, start)
+        if earlier is None:
+            parts.append(staging.add_receipt(self._token, len(rows)))
+        return records.atomic(parts) if len(parts) > 1 else parts[0]
 
     def committed(self) -> None:
         self._outcome(self._count)
 
     def refused(self, error: ChronosError) -> None:
         self._outcome(error)
+
+
+def _stage_moves(
+    staging: Staging, batch: EventBatch, latest: EventBatch, start: int
+) -> list[Draft]:
+    due_ms = np.frombuffer(latest.due, np.int64)
+    rows = np.flatnonzero(due_ms != np.frombuffer(batch.due, np.int64))
+    for row in rows.tolist():
+        staging.move(start + row, latest.due[row])
+        if latest.due[row] <= staging.now_ms:  # It fires with this write group.
+            staging.withdrawn[start + row] = EventState.FIRED
+    moved = Due(due_ms[rows], rows + start)
+    return [records.move(moved, staging.now_ms, staging.epoch)] if moved.size else []

@@ -64,6 +64,8 @@ class Staging(Struct):
     limits: Limits
     #: Brings the dedup window up to date, and returns whether that was necessary.
     slide_window: Callable[[], bool] = bool
+    #: Returns the cluster's feature level.
+    feature_level: Callable[[], int] = int
     #: Published in this group, in offset order, each with its offsets by id.
     published: list[tuple[Stored, Mapping[bytes, int]]] = []
     #: The ids of the first `_merged` batches. Built lazily: most groups have only one batch.
@@ -195,14 +197,23 @@ class Staging(Struct):
         self.withdrawn.update(dict.fromkeys(offsets, EventState.CANCELLED))
         self.waiting -= len(offsets)
 
-    def add(self, stored: Stored, ids: Mapping[bytes, int], *, limited: bool = True) -> None:
+    def add(
+        self,
+        stored: Stored,
+        ids: Mapping[bytes, int],
+        *,
+        limited: bool = True,
+        moved: EventBatch | None = None,
+    ) -> None:
         """Stage a batch of new events at the next offset, with its map from message id to offset.
+
+        `moved` is the batch with other due times, if the same record reschedules it.
 
         Raises:
             InvalidArgument, Overloaded: `limited` is set, and the batch exceeds the topic's limits.
         """
         assert stored.start == self.next_offset
-        batch, due = stored.batch, NOTHING
+        batch, due = stored.batch if moved is None else moved, NOTHING
         if batch.count > FEW or min(batch.due) <= self.now_ms:
             due_ms = np.frombuffer(batch.due, np.int64)
             past = (due_ms <= self.now_ms).nonzero()[0]

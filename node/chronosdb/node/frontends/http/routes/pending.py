@@ -6,13 +6,20 @@ Every partition is asked, even for one key; see `chronosdb.wire.routing`.
 from __future__ import annotations
 
 from collections import defaultdict, deque
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
 import trio
 from msgspec.structs import asdict
 
-from chronosdb.client.restoring import CancelPeriod, Overdue, add_page, check_no_overdue
+from chronosdb.client.restoring import (
+    CancelPeriod,
+    Overdue,
+    add_page,
+    check_cancel_id,
+    check_no_overdue,
+)
 from chronosdb.client.results import RestoreResult
 from chronosdb.node.api.access import Action
 from chronosdb.node.frontends.http.call import Call, each
@@ -38,6 +45,7 @@ from chronosdb.node.frontends.http.models import (
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
 from chronosdb.wire import EventBatch, limits
+from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.pending import Place
 from chronosdb.wire.messages.replay import ReplayPlace
@@ -75,31 +83,40 @@ class Selection(TimeRange):
 class BulkCancellation(Selection):
     """A selection of pending events. `queued` adds the due ones that no handler has started.
 
-    `retries` adds those, and the events that wait for a retry.
+    `retries` adds those, and the events that wait for a retry. To continue a cancel, pass its
+    `cancel_id` with the cursor.
     """
 
     queued: bool = False
     retries: bool = False
+    cancel_id: str | None = None
 
 
 class Cancelled(Affected, kw_only=True):
-    """The events cancelled. To undo this request, restore with `since` and `until`."""
+    """The events cancelled. To undo that, restore with `cancel_id`, or else `since` and `until`."""
 
     since: int | None = None
     until: int | None = None
+    cancel_id: str | None = None
 
 
 class Restoration(TimeRange):
-    """The events cancelled in [since, until), optionally of one key, or due in [start, end).
+    """The events of the bulk cancel `cancel_id`, or all that were cancelled in [since, until).
 
+    A key, and the due times [start, end), narrow the choice.
     If some are overdue by now, `overdue` must say whether to deliver them at once or skip them.
     """
 
-    since: Time
+    since: Time | None = None
     until: Time | None = None
     overdue: Overdue | None = None
     dry_run: bool = False
     cursor: Cursor = ""
+    cancel_id: str | None = None
+
+    def __post_init__(self) -> None:
+        if self.since is None and self.cancel_id is None:
+            raise InvalidArgument("give cancel_id or since")
 
 
 class Restored(Affected, kw_only=True):
@@ -171,27 +188,37 @@ async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
 @routes.post("/topics/{topic}/cancel")
 async def cancel_events(call: Call, topic: Name, body: BulkCancellation) -> Cancelled:
     """Cancel the matching pending events. With `dry_run`, only count them."""
-    return await _cancel(call, topic, body, queued=body.queued, retries=body.retries)
+    return await _cancel(
+        call, topic, body, queued=body.queued, retries=body.retries, cancel_id=body.cancel_id
+    )
 
 
 async def _cancel(
-    call: Call, topic: str, body: Selection, *, queued: bool = False, retries: bool = False
+    call: Call,
+    topic: str,
+    body: Selection,
+    *,
+    queued: bool = False,
+    retries: bool = False,
+    cancel_id: str | None = None,
 ) -> Cancelled:
+    cancel_id = call.random.randbytes(16).hex() if cancel_id is None else check_cancel_id(cancel_id)
     partitions, result = await call.partitions(Action.CHANGE, topic), Cancelled()
     period, began_s = CancelPeriod(), trio.current_time()
     options = _where(call, body) | {"limit": limits.MAX_PAGE_ROWS, "dry_run": body.dry_run}
+    options["cancel_id"] = cancel_id
 
     async def cancel(partition: int, after: Place | None) -> Place | None:
         done = await call.session.cancel_where(topic, partition, **options, after=after)
         result.count += done.count
-        period.include(done, began_s)
+        period.include(done, began_s, cancel_id)
         return done.next
 
     async def withdraw(partition: int, after: WithdrawPlace | None) -> WithdrawPlace | None:
         method = call.session.withdraw_retries_where if retries else call.session.withdraw_where
         done = await method(topic, partition, **options, after=after)
         result.count += done.count
-        period.include(done, began_s)
+        period.include(done, began_s, cancel_id)
         return done.next
 
     if queued or retries:
@@ -200,6 +227,7 @@ async def _cancel(
         result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
     if not body.dry_run and period.until_ms:
         result.since, result.until = period.since_ms, period.until_ms
+        result.cancel_id = period.cancel_id
     return result
 
 
@@ -210,9 +238,13 @@ async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored
     They keep their ids, keys, content, due times and expiry. It is safe to repeat.
     """
     partitions, now_ms = await call.partitions(Action.CHANGE, topic), call.now_ms()
+    method: Callable[..., Awaitable[m.Restored]] = call.session.restore_cancelled
+    if body.cancel_id is not None:
+        method = partial(call.session.undo_cancel, cancel_id=check_cancel_id(body.cancel_id))
+    since_ms = time_ms("since", body.since, now_ms, bound=True)
     until_ms = time_ms("until", body.until, now_ms, bound=True)
     where = _where(call, body) | {
-        "since_ms": time_ms("since", body.since, now_ms, bound=True),
+        "since_ms": limits.MIN_TIME_MS if since_ms is None else since_ms,
         "until_ms": limits.MAX_TIME_MS + 1 if until_ms is None else until_ms,
     }
 
@@ -224,7 +256,7 @@ async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored
 
         async def restore(partition: int, after: ReplayPlace | None) -> ReplayPlace | None:
             nonlocal result
-            page = await call.session.restore_cancelled(
+            page = await method(
                 topic, partition, **where, **options, after=after, token=tokens[partition]
             )
             result = add_page(result, page)

@@ -14,7 +14,7 @@ import { confirm, dryRun } from "./dialogs.js";
 import { h } from "./dom.js";
 import { content, inputTime, moment, plural } from "./format.js";
 import { dueTime, publishButton, timeFields } from "./publish.js";
-import { noteCancel, restoreButton, undoNotice } from "./restore.js";
+import { lastCancelId, noteCancel, restoreButton, undoNotice } from "./restore.js";
 import { eachRow, selectable } from "./selection.js";
 import { stateBadge, story } from "./story.js";
 import { dueOn } from "./timeline.js";
@@ -388,6 +388,7 @@ function bulkActions(topic, filter) {
         ...selection,
         ...when,
         ...resume,
+        ...(!when && resume.cursor && lastCancelId() && { cancel_id: lastCancelId() }),
       });
       if (!when) noteCancel(topic, filter, result, resume.cursor);
       return result;

@@ -14,7 +14,7 @@ const OVERDUE = [
 
 let lastCancel;
 
-/** Return a button that restores the events of a `selection`: `since`, `until` and a filter. */
+/** Return a button that restores the events of a `selection`: a `cancel_id`, or a period and a filter. */
 export function restoreButton(label, topic, subject, selection, onDone) {
   const send = (options) =>
     request("POST", path`/topics/${topic}/restore`, { ...selection, ...options });
@@ -45,22 +45,27 @@ export function noteCancel(topic, filter, result, continues) {
   lastCancel = {
     topic,
     filter,
+    id: !continues || before.id === result.cancel_id ? result.cancel_id : null,
     count: before.count + result.count,
     since: Math.min(before.since, result.since),
     until: Math.max(before.until, result.until),
   };
 }
 
+/** Return the id with which a further request continues the last bulk cancel. */
+export const lastCancelId = () => lastCancel?.id;
+
 /** Offer to undo the last bulk cancel, if there was one. */
 export function undoNotice() {
   if (!lastCancel?.count) return null;
-  const { topic, filter, count, since, until } = lastCancel;
+  const { topic, filter, id, count, since, until } = lastCancel;
+  const selection = id ? { cancel_id: id } : { ...filter, since, until };
   const what = `${plural(count, "event")} in ${topic}`;
   const forget = () => (lastCancel = undefined);
   return h(
     "p.notice",
     {},
     `You cancelled ${what}. `,
-    restoreButton("Undo", topic, `Your cancel of ${what}`, { ...filter, since, until }, forget),
+    restoreButton("Undo", topic, `Your cancel of ${what}`, selection, forget),
   );
 }
