@@ -117,6 +117,14 @@ async def test_a_hold_outlasts_a_brief_step_and_accepts_a_lasting_one(clock):
             assert await db.count_pending("t") == 0
 
 
+async def test_a_hold_does_not_delay_the_correction_of_a_clock_that_was_behind(clock):
+    async with alone(clock, clock_step_hold_ms=HOUR_MS) as (node, db):
+        await publish(db, "soon", after=1.5)
+        async with wrong(-DAY_MS, node):
+            pass
+        assert await db.count_pending("t") == 0
+
+
 @MODES
 async def test_events_that_a_wrong_clock_expired_block_none_and_come_back(clock, mode):
     async with alone(clock) as (node, db):

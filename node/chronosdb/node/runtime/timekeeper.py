@@ -117,6 +117,10 @@ class Timekeeper:
         return self._steady_ms - self._stepped_ms
 
     @property
+    def _behind_ms(self) -> int:
+        return max(0, -sum(move.by_ms for move in self._moves))
+
+    @property
     def _uptime_ms(self) -> int:
         return self._steady_ms - self._started_ms + (self._saved.uptime_ms if self._saved else 0)
 
@@ -178,7 +182,9 @@ class Timekeeper:
         ahead_ms = self.system_offset_ms - self.offset_ms
         if self._is_confirmed and abs(ahead_ms) <= self.options.max_skew_ms:
             return True
-        if self._is_confirmed and ahead_ms > 0 and self.since_step_ms < self.options.hold_ms:
+        # A step that ends nearer to the time from which the node has moved back is a correction.
+        is_ahead = ahead_ms > 2 * self._behind_ms
+        if self._is_confirmed and is_ahead and self.since_step_ms < self.options.hold_ms:
             return False
         return not self.options.in_cluster or self._is_agreed(self.system_offset_ms)
 
@@ -202,13 +208,13 @@ class Timekeeper:
             self._note_move(by_ms)
             return
         self.is_known = True
-        self._first_offset_ms = offset_ms
         if self._saved is not None:
             latest_ms = self._uptime_ms + self.options.trust_after_ms  # It may have been lowered.
             self._moves = [
                 move._replace(until_ms=min(move.until_ms, latest_ms)) for move in self._saved.moves
             ]
             self._note_move(self._started_ms + offset_ms - self._saved.now_ms)
+        self._first_offset_ms = offset_ms + self._behind_ms
 
     def _note_move(self, by_ms: int) -> None:
         """Add a move, after cancelling it against the latest ones in the other direction."""
