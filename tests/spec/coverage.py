@@ -63,6 +63,8 @@ RULES = {
     **_named("create_group webhooks", "create_group"),
     **_named("pause_group resume_group", "pause_group"),
     **_named("update_group", "limit_group"),
+    **_named("schedules list_schedules put_schedule delete_schedule", "schedule"),
+    **_named("pause_schedule resume_schedule trigger_schedule", "schedule"),
     **{
         name: name
         for name in ("ack", "nack", "release", "retry_now", "reset_group", "delete_group")
@@ -80,7 +82,7 @@ EXEMPT = {
     ),
     **_named(
         "publisher publish_batch tail get_event_by_query cancel_event_by_query"
-        " reschedule_event_by_query reschedule_events",
+        " reschedule_event_by_query reschedule_events get_schedule",
         "It is another form of a call that has a rule.",
     ),
     **_named(
@@ -89,11 +91,6 @@ EXEMPT = {
         "It formats a listing that the audit reads through the client.",
     ),
     **_named("extend", "A lease's length is a matter of timing."),
-    **_named(
-        "schedules list_schedules put_schedule get_schedule delete_schedule pause_schedule"
-        " resume_schedule trigger_schedule",
-        "Occurrences are published seconds ahead, so the history checker judges them.",
-    ),
     **_named(
         "list_webhooks create_webhook get_webhook update_webhook rotate_webhook delete_webhook",
         "A webhook is modelled only as a consumer that acks.",

@@ -110,6 +110,9 @@ class Generator:
             self._weights["restart"] = 2
         else:
             self._weights.pop("strand", None)
+        #: Draws the steps that change nothing in the topic, so that they leave the others as they are.
+        self._aside = Random(f"{seed} aside")
+        self._has_schedules = seed % 2 == 1
         self._lost = count(1000)
         self._by_id = cycle((True, False))
         self._resumes = cycle((True, True, False))
@@ -131,6 +134,10 @@ class Generator:
             [name] = self._random.choices(names, [self._weights[name] for name in names])
             arguments = getattr(self, f"_{name}")()
             yield "publish" if name in {"replace", "repeat"} else name, arguments
+            if self._has_schedules and self._aside.random() < 0.25:
+                yield "schedule", self._schedule()
+            if self._aside.random() < 0.03:
+                yield "step_clock", self._step_clock()
 
     def _applies(self, name):
         model = self._model
@@ -328,6 +335,20 @@ class Generator:
         if "at" not in fields and fields.get("expires", float("inf")) <= self._model.now:
             del fields["expires"]
         return self._ack() | {"verb": verb, **fields}
+
+    def _schedule(self):
+        pick = self._aside.choice
+        verb = pick(("put", "put", "put", "pause", "resume", "trigger", "delete"))
+        step = {"via": pick(("native", "http")), "verb": verb, "name": pick("sst")}
+        if verb == "put":
+            step["payload"] = step["name"] + pick("12")
+            step["every"] = pick((1, 1, 2))
+            step["catch_up"] = pick(("all", "all", "latest", "none"))
+        return step
+
+    def _step_clock(self):
+        partition = self._aside.randrange(self.settings.partitions)
+        return {"hours": self._aside.choice((1, 30, 50_000)), "partition": partition}
 
     def _advance(self):
         return {"hours": self._pick(1, 1, 3, 3 if self.settings.cleanup == "keep" else 25)}

@@ -16,6 +16,7 @@ from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
 from tests.spec.entrances import ENTRANCES, Kafka, commit, http_event
 from tests.spec.model import Content, Effect, Model
+from tests.spec.schedules import Schedules
 from tests.spec.world import GRACE_S, HOUR_MS, TOPIC, to_ms
 from tests.support.webhooks import URL
 
@@ -31,6 +32,7 @@ class Rules:
         #: Counts (operation, state of its event).
         self._coverage = coverage
         self._consumers = {}
+        self._schedules = Schedules(world)
         #: The deliveries that consumers hold, by group and event, oldest first.
         self.held = {}
         self._posts = Counter()
@@ -190,7 +192,7 @@ class Rules:
             self._cancel_ids[model.step] = cancel_id
         expect(operation, count, model.cancel_where(key, end, reach))
 
-    async def restore(self, via, steps, key, overdue, dry_run, by_id=False):
+    async def restore(self, via, steps, key, overdue, dry_run, *, by_id=False):
         """Restore what the last few `steps` have cancelled, or `by_id` the last bulk cancel."""
         model, since = self.model, max(0, self.model.step - steps)
         cancels = {"since": self._began_ms[since]}
@@ -233,6 +235,9 @@ class Rules:
         if self.model.settings.partitions == 1:
             await self._via(via).update_topic({"max_pending": count})
             self.model.max_pending = count
+
+    async def schedule(self, **arguments):
+        await self._schedules.change(**arguments)
 
     # ---- groups ------------------------------------------------------------------------------
 
@@ -452,6 +457,7 @@ class Rules:
             await self.world.db.resume_group(TOPIC, name)
         await self._note_new_leaders()
         model.advance(hours)
+        await self._schedules.advance(hours)
         # Only a retry that is still waiting can be acked late.
         self.held = {
             (name, event): got
@@ -461,6 +467,13 @@ class Rules:
         if model.settings.cleanup != "keep":
             self._posts.update(event.content.payload for event in model.settle())
             await eventually(audit.fired, self.world, model)
+
+    async def step_clock(self, hours, partition):
+        """Put a leader's clock ahead for less than `clock_step_hold`, which changes nothing."""
+        node = await self.world.leader(partition)
+        node.wall.offset_ms += hours * HOUR_MS
+        await trio.sleep(0.2 if self.world.cluster else 1)  # A cluster keeps its leaders.
+        node.wall.offset_ms -= hours * HOUR_MS
 
     async def restart(self, how, partition, resume=False):
         """Restart a leader. With `resume`, the consumers stay, and keep what they are running."""
@@ -524,5 +537,6 @@ class Rules:
     async def audit(self, fetch=None):
         self._cover("audit", self.model.events)
         await audit.everything(self.world, self.model)
+        await self._schedules.audit()
         if fetch is not None:
             await audit.fetched(self.world, self.model, fetch)

@@ -1,0 +1,69 @@
+"""Makes the calls on schedules, and compares them. They have a topic of their own."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from chronosdb.client import NotFound
+from tests.spec.audit import eventually, expect
+from tests.spec.schedule_model import START, ScheduleModel
+from tests.spec.world import to_hours, to_ms
+
+TOPIC = "runs"
+
+
+class Schedules:
+    def __init__(self, world):
+        self._world = world
+        self._model = ScheduleModel()
+        self._has_topic = False
+
+    async def change(self, via, verb, name, **fields):
+        if not self._has_topic:
+            await self._world.db.create_topic(TOPIC)
+            self._has_topic = True
+        options = {}
+        if verb == "put":
+            options = fields | {
+                "topic": TOPIC,
+                "every": f"{fields['every']}h",
+                "start": to_ms(START),
+            }
+        call = self._http if via == "http" else self._native
+        expect(
+            f"schedule {verb}",
+            await call(verb, name, options),
+            getattr(self._model, verb)(name, **fields),
+        )
+        await self.audit()
+
+    async def advance(self, hours):
+        self._model.advance(hours)
+        await self.audit()
+
+    async def audit(self):
+        if self._has_topic:
+            await eventually(self._compare)
+
+    async def _compare(self):
+        events = [one async for one in self._world.db.replay(TOPIC, by="fired")]
+        runs = Counter((one.payload.decode(), to_hours(one.schedule_ts)) for one in events)
+        expect("runs of schedules", runs, self._model.runs)
+        listed = await self._world.api().pages("/schedules", "schedules")
+        paused = {name: one.paused for name, one in self._model.schedules.items()}
+        expect("schedules", {one["name"]: one["paused"] for one in listed}, paused)
+
+    async def _native(self, verb, name, options):
+        try:
+            await getattr(self._world.db.schedules, verb)(name, **options)
+        except NotFound:
+            return False
+        return True
+
+    async def _http(self, verb, name, options):
+        method, path = (verb.upper(), "") if verb in {"put", "delete"} else ("POST", f"/{verb}")
+        response = await self._world.api().send(
+            method, f"/schedules/{name}{path}", json=options or None
+        )
+        assert response.is_success or response.status_code == 404, response.text
+        return response.is_success
