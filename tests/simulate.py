@@ -52,6 +52,9 @@ from tests.simulation.run import TROUBLE_S, Result, run
 @click.option(
     "--slow-nodes", is_flag=True, help="Inject only slow reads and CPU limits, and check progress."
 )
+@click.option(
+    "--mishaps", is_flag=True, help="Inject only wrong clocks, missing volumes and restores."
+)
 def main(
     *,
     seed: int | None,
@@ -68,6 +71,7 @@ def main(
     keys: bool,
     sick_disks: bool,
     slow_nodes: bool,
+    mishaps: bool,
 ) -> None:
     """Run real nodes with simulated time, disks and network, and inject faults."""
     if (seed is None) == (seeds is None):
@@ -82,6 +86,7 @@ def main(
         keys=keys,
         sick_disks=sick_disks,
         slow_nodes=slow_nodes,
+        mishaps=mishaps,
     )
     if seed is not None:
         sys.exit(_report(run_one(seed, click.echo if verbose else None), history))
@@ -96,7 +101,7 @@ def main(
     total = campaign(range(int(first), int(last) + 1), jobs, float(share) / 100, run_one, console)
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
     options += " --withdrawals" * withdrawals + " --controls" * controls + " --keys" * keys
-    options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes
+    options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes + " --mishaps" * mishaps
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

@@ -14,7 +14,8 @@ import trio
 
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.testing.machine import Machine
+from chronosdb.testing.machine import Machine, MemoryViews
+from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.random_source import Random
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.network import Network
@@ -97,6 +98,15 @@ class Computer(Machine):
         self._tasks = Process()
         with self._tasks.bearing():
             super().launch()
+
+    def mount(
+        self, volume: tuple[MemoryDisk, MemoryViews] | None = None
+    ) -> tuple[MemoryDisk, MemoryViews]:
+        """Give the stopped node another volume, by default an empty one, and return the former."""
+        former = self.disk, self.views
+        self.disk, self.views = volume or (MemoryDisk(), MemoryViews())
+        self.disk.overheard = self._disk_called
+        return former
 
     def stand_still(self) -> None:
         """Pause the process, as SIGSTOP does. The host keeps receiving network data."""

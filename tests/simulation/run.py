@@ -24,6 +24,7 @@ from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher,
 from tests.simulation.ending import Ending
 from tests.simulation.keys import KeysWorkload
 from tests.simulation.leaping_clock import LeapingClock
+from tests.simulation.mishaps import scenario, with_mishaps
 from tests.simulation.nemesis import Nemesis
 from tests.simulation.operator import Operator
 from tests.simulation.pipeline import Feeder, Stage
@@ -76,6 +77,7 @@ def run(
     keys: bool = False,
     sick_disks: bool = False,
     slow_nodes: bool = False,
+    mishaps: bool = False,
 ) -> Result:
     """Simulate one seed. `tell`, if given, receives a readable log line by line."""
     began_s = process_time()
@@ -96,6 +98,7 @@ def run(
                 config = replace(config, faults={**config.faults, SICK_DISK: trouble_s / 10})
             if slow_nodes:
                 config = replace(config, faults={SLOW_NODE: trouble_s / 10})
+            config = with_mishaps(config, seed) if mishaps else config
             world = trio.run(_live, config, seed, clock, trace, trouble_s, clock=clock)
         history = world.history.getvalue()
         verdict = check(read_history(history.splitlines(keepends=True)))
@@ -147,7 +150,7 @@ async def _live(
         world = World(seed, config, clock, trace, nursery)
         trace.say("seed", seed, world.swarm)
         try:
-            await _scenario(world, trouble_s)
+            await (scenario if config.mishaps else _scenario)(world, trouble_s)
         except Exception as error:  # noqa: BLE001 - any exception is a violation
             world.violation("".join(format_exception(error)))
         for computer in world.computers:

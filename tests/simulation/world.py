@@ -80,8 +80,8 @@ class World:
 
     @property
     def now_ms(self) -> int:
-        """The history's wall time: a standalone node's clock, or true time in a cluster."""
-        if not self.is_cluster:
+        """The history's wall time: a standalone node's clock, or else true time."""
+        if not (self.is_cluster or self.swarm.mishaps):
             return self.computers[0].now_ms
         return START_MS + int(self._clock.current_time() * 1000)
 
