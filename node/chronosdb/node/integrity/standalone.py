@@ -151,6 +151,8 @@ class StandaloneGuard:
 
     def _fork(self) -> None:
         """Have the next start begin a new instance, which ignores the acks of lost deliveries."""
+        if not self._disk.exists(self._data_dir.raft):
+            return
         view = read_view(self._disk, self._data_dir.raft)
         if view.instance and view.nodes:
             node_id = read_node_id(self._disk, self._data_dir) or next(iter(view.nodes))

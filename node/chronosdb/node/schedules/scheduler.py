@@ -100,7 +100,7 @@ class Scheduler:
         self.is_allowed: Callable[[ScheduleInfo], bool] = lambda _info: True
         #: Start time of the leadership for which `on_elected` has run.
         self._elected_s = -1.0
-        #: The clock's `changes` and the feature level when progress was last compared with the time.
+        #: The `_occasion` on which progress was last compared with the time.
         self._rewound_for: tuple[int, int] | None = None
         self._was_leader = False
         self._woken_for = metadata.view.schedules
@@ -199,7 +199,7 @@ class Scheduler:
     async def _round(self) -> int | None:
         """Publish the upcoming occurrences; return when the scheduler must next run, if ever."""
         since_s, clock = self._leadership.since_s, self._env.clock
-        occasion = clock.keeper.changes if clock.keeper else 0, self._metadata.view.feature_level
+        occasion = self._occasion()
         is_routine = since_s == self._elected_s and occasion == self._rewound_for
         if is_routine and not await self._agenda.near(clock.now_ms()):
             return self._agenda.wake_ms()
@@ -305,8 +305,15 @@ class Scheduler:
                 self._agenda.advance(job.plan, job.following)
         return []
 
+    def _occasion(self) -> tuple[int, int]:
+        """Return a value that changes whenever schedules may have to be rewound."""
+        keeper = self._env.clock.keeper
+        return keeper.changes if keeper else 0, self._metadata.view.feature_level
+
     def _wake_if_changed(self) -> None:
-        """Wake the scheduler if its leadership or the schedules have changed."""
+        """Wake the scheduler if its leadership, the schedules or the feature level have changed."""
+        if self._leadership.is_leader and self._rewound_for not in {None, self._occasion()}:
+            self._wake.set()
         schedules = self._metadata.view.schedules
         if self._leadership.is_leader is not self._was_leader or schedules is not self._woken_for:
             self._was_leader, self._woken_for = self._leadership.is_leader, schedules
