@@ -106,3 +106,11 @@ def test_erasure_compaction_and_a_webhook_survive_faults(nodes: int, seed: int) 
     assert result.violations == ()
     for kind in ("erased keys searched for", "events for a webhook", "loads of a compacted topic"):
         assert result.keys[kind]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", soak_after(2, range(12)))
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_mishaps_do_no_harm(nodes: int, seed: int) -> None:
+    """Debug with `python -m tests.simulate --mishaps --trouble 10 --verbose --nodes N --seed N`."""
+    assert run(seed, trouble_s=10, nodes=nodes, mishaps=True).violations == ()
