@@ -16,7 +16,7 @@ FAR = 6000
 #: Settings that make retention delete segments right after startup.
 SETTINGS = (
     *("--segment-bytes", "1MB", "--dedup-window", "1s", "--retention", "1s"),
-    *("--log-level", "info"),
+    *("--clock-trust-after", "0s", "--log-level", "info"),
 )
 KILLS = 4
 

@@ -51,6 +51,11 @@ class Case:
             self._curves[log.number] = Curve(log)
         return self._curves[log.number]
 
+    def may_withhold(self) -> bool:
+        """Return whether downtime or a clock step may have kept expired events from being settled."""
+        is_stepped = any(one.seen["step_ms"] for one in self.tables.seen("clock"))
+        return is_stepped or bool(self.tables.seen("crash") or self.tables.seen("stop"))
+
     def first_step_back_ms(self) -> int:
         """Return the earliest wall time that repeated after a backward clock step, or NEVER."""
         back = [one for one in self.tables.seen("clock") if one.seen["step_ms"] < 0]

@@ -24,6 +24,7 @@ def check_key_order(case: Case, rows: Rows, verdict: Verdict) -> None:
     if log is None:
         return
     slack_ms = case.tables.slack_ms()
+    may_withhold = case.may_withhold()
     for resets, life in enumerate(log.lives.get(int(rows["group"][0]), [])):
         # Deliveries continue from the old cursor while a reset is being written. The first SETTLE
         # record after the reset shows that it has taken effect.
@@ -37,21 +38,30 @@ def check_key_order(case: Case, rows: Rows, verdict: Verdict) -> None:
         )
         verdict.judge("I6", "keyed deliveries", len(own))
         for of_key in own.by("key").values():
-            _check_key(log, life, of_key, slack_ms, verdict)
+            _check_key(log, life, of_key, slack_ms, verdict, may_withhold=may_withhold)
 
 
 def _check_key(
-    log: PartitionLog, life: Incarnation, rows: Rows, slack_ms: int, verdict: Verdict
+    log: PartitionLog,
+    life: Incarnation,
+    rows: Rows,
+    slack_ms: int,
+    verdict: Verdict,
+    *,
+    may_withhold: bool,
 ) -> None:
     positions, first, rank = np.unique(rows["position"], return_index=True, return_inverse=True)
     previous = positions[rank - 1]
     at = previous - life.start
     # A snapshot does not tell when its positions were settled.
     is_timed = life.settled.reason[at] != STATED
+    ended_ms = life.settled.ts[at]
+    if may_withhold:
+        ended_ms = np.minimum(ended_ms, log.expiries(previous))
     verdict.violate_rows(
         "I6",
         rows,
-        (rank > 0) & is_timed & (life.settled.ts[at] > rows["sent_ms"] + slack_ms),
+        (rank > 0) & is_timed & (ended_ms > rows["sent_ms"] + slack_ms),
         lambda i: (
             f"{log.name} position {rows['position'][i]} was sent before position {previous[i]},"
             " which has the same key, was settled"

@@ -154,6 +154,14 @@ class PartitionLog:
         superseded = [i for i in found if self.events.line[i] <= least][:-1]
         return found[len(superseded) :]
 
+    def expiries(self, positions: Int64s) -> Int64s:
+        """Return when the events at these positions expire; NEVER if they do not, or are unknown."""
+        expires = np.full(len(positions), NEVER)
+        offsets = self.at_position(positions)
+        held = self.events.holds(offsets)
+        expires[held] = self.events.expires[self.events.at(offsets[held])]
+        return np.where(expires == NONE, NEVER, expires)
+
     def at_position(self, positions: Int64s) -> Int64s:
         """Return the offset at each position, or NONE where it is unknown."""
         inside = (positions >= self.first_position) & (positions < self.end_position)

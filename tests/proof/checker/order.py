@@ -118,7 +118,8 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
 
     A position is excused if a disturbance after it fired may have hidden its real first delivery,
     which could have been in flight to a disconnected member. It is also excused if a member returned
-    that very position unread: to share its buffer, or because it took the event for expired.
+    that very position unread: to share its buffer, or because it took the event for expired. So may
+    a node whose clock was ahead.
     """
     first = first_times(rows)
     overtaken = np.zeros(len(first), dtype=np.bool_)
@@ -129,6 +130,9 @@ def _check_first_deliveries(case: Case, rows: Rows, verdict: Verdict) -> None:
     excused = overtaken & disturbed(
         disturbances(case, number, group), fired_ms - case.tables.slack_ms(), first["t"]
     )
+    if number in case.logs:
+        expires_ms = case.logs[number].expiries(first["position"])
+        excused |= overtaken & (expires_ms <= first["sent_ms"] + case.tables.slack_ms())
     returned_t = _returned(case, number, group)
     for i in np.flatnonzero(overtaken & ~excused).tolist():
         excused[i] = returned_t.get(int(first["position"][i]), NEVER) <= first["t"][i]

@@ -112,6 +112,8 @@ def _check_drained(
     positions = np.arange(max(life.start, log.first_position), log.end_position)
     # Dead-lettered, purged, expired, or settled in a deleted segment for an unknown reason.
     otherwise = life.settled.reason[positions - life.start] > REASONS["acked"]
+    if case.may_withhold():
+        otherwise |= log.expiries(positions) <= end.wall_ms
     missing = ~np.isin(positions, own["position"]) & ~otherwise
     verdict.judge("I4", "positions drained", len(positions))
     for position in positions[missing].tolist():

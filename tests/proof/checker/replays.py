@@ -40,7 +40,7 @@ def check_replays(case: Case, verdict: Verdict) -> None:
         verdict.judge("I12", "replays" if chain.whole else "replays cut short", 1)
         verdict.judge("I12", "events", len(chain.items))
         _check_twice(case, chain, verdict)
-        _check_merged(chain, verdict)
+        _check_merged(case, chain, verdict)
         for log in case.logs_of(args["topic"]):
             own = chain.items.where(chain.items["log"] == log.number)
             if args["partition"] in {None, case.partition(log)}:
@@ -73,16 +73,21 @@ def _check_twice(case: Case, chain: Chain, verdict: Verdict) -> None:
     )
 
 
-def _check_merged(chain: Chain, verdict: Verdict) -> None:
-    """Check that a replay by time is sorted across partitions."""
+def _check_merged(case: Case, chain: Chain, verdict: Verdict) -> None:
+    """Check that a replay by time is sorted across partitions, except where a clock was corrected."""
     times = {"published": "published_ms", "fired": "fired_ms", "scheduled": "due"}
     name = times.get(chain.calls[0].args["by"])
     if name is not None and len(chain.items):
         column = chain.items[name]
+        highest = np.maximum.accumulate(column)
+        unsorted = column < highest
+        for end in case.tables.ends.values() if name != "due" else ():
+            for start_ms, stop_ms in end.seen.get("repeated", ()):
+                unsorted &= (column < start_ms) | (highest > stop_ms)
         verdict.violate_rows(
             "I12",
             chain.items,
-            column < np.maximum.accumulate(column),
+            unsorted,
             lambda _: f"a replay is not sorted by {name}",
             lambda _: [(chain.line, None)],
         )
