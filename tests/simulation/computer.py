@@ -115,6 +115,12 @@ class Computer(Machine):
     def go_on(self) -> None:
         self._tasks.go_on()
 
+    async def stop(self) -> None:
+        """Stop the node. Its process ends only after an asynchronous fsync that it has left behind."""
+        await super().stop()
+        while self._workers.is_busy:  # noqa: ASYNC110 - polls the workers
+            await trio.sleep(0.01)
+
     async def lose_power(self, random: Random | None) -> None:
         """Cut the power, losing all unsynced data or, with `random`, a random part of it."""
         self._around.network.power_lost(self.name)

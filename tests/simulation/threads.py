@@ -132,6 +132,11 @@ class SteppedThreads:
         self._busy.clear()
         self.close()
 
+    @property
+    def is_busy(self) -> bool:
+        """Whether a job has begun and not ended."""
+        return bool(self._busy)
+
     def close(self) -> None:
         """Stop the threads, which must all be idle."""
         assert not self._busy, "a worker is still busy"

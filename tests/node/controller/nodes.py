@@ -89,7 +89,7 @@ class Controlled(Machine):
     def set_clock_ahead(self, ms: int) -> None:
         """Skew the node's wall clock by `ms`."""
         env = self.envs[-1]
-        env.clock.now_ms = lambda: START_MS + ms + round(1000 * trio.current_time())  # type: ignore[method-assign]
+        env.clock.system_ms = lambda: START_MS + ms + round(1000 * trio.current_time())  # type: ignore[method-assign]
 
     def services(self, env: Environment, cluster: Cluster, metadata: Metadata) -> Sequence[Service]:
         calls = cluster.calls
