@@ -41,10 +41,10 @@ def check_never_early(case: Case, verdict: Verdict) -> None:
         ),
     )
     for log, own in case.by_log(rows):
-        _check_expiry(log, own, verdict)
+        _check_expiry(log, own, verdict, slack_ms=case.tables.slack_ms())
 
 
-def _check_expiry(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
+def _check_expiry(log: PartitionLog, rows: Rows, verdict: Verdict, *, slack_ms: int) -> None:
     """Check that no event is sent after it expires.
 
     Events already expired in log time when stored are skipped: a backward clock step can cause
@@ -53,11 +53,13 @@ def _check_expiry(log: PartitionLog, rows: Rows, verdict: Verdict) -> None:
     rows = rows.where(log.events.holds(rows["offset"]))
     at = log.events.at(rows["offset"])
     expires = log.events.expires[at]
+    # After a correction, a frame's time may be the due time of an event that has fired early.
+    sent_ms = rows["sent_ms"] - slack_ms * np.isin(rows["sent_ms"], log.parts.fired["due"])
     verdict.judge("I3", "deliveries that expire", int((expires != NONE).sum()))
     verdict.violate_rows(
         "I3",
         rows,
-        (expires != NONE) & (rows["sent_ms"] >= expires) & (expires > log.events.ts[at]),
+        (expires != NONE) & (sent_ms >= expires) & (expires > log.events.ts[at]),
         lambda i: (
             f"{log.name} position {rows['position'][i]}, which expired at {expires[i]}, was sent at"
             f" {rows['sent_ms'][i]}"

@@ -26,8 +26,12 @@ def check_recurring(case: Case, verdict: Verdict) -> None:
     cut = {case.tables.log_topic(log.number) for log in case.logs.values() if log.first_offset}
     rows = occurred.where(~np.isin(case.topics(occurred), list(cut)) & ~wrong)
     for series in rows.by("series").values():
-        every_ms = intervals[next(iter(_keys(series)))]
+        key = next(iter(_keys(series)))
+        every_ms = intervals[key]
         in_time = series.where(np.argsort(series["occurrence"]))
+        if case.first_step_back_ms() != NEVER:
+            # A rewound schedule also runs before the time at which it was put, until it is changed.
+            in_time = in_time.where(in_time["occurrence"] > _put_ms(case, key))
         _check_complete(in_time.where(_not_withdrawn(case, in_time)), every_ms, verdict)
 
 
@@ -38,6 +42,17 @@ def _intervals(case: Case) -> dict[tuple[int, int], int]:
         for one in case.tables.asked("put_schedule")
         if one.outcome != FAIL
     }
+
+
+def _put_ms(case: Case, key: tuple[int, int]) -> int:
+    """Return the latest time that a node's clock may have shown when a schedule was put."""
+    puts = case.tables.asked("put_schedule")
+    put = next(one for one in puts if (hash(one.args["name"]), hash(one.args["content"])) == key)
+    times_ms = [put.call.wall_ms, put.wall_ret if put.ok else NEVER]
+    steps = case.tables.seen("clock")
+    times_ms += [one.wall_ms for one in steps if put.call.t_ns <= one.t_ns <= put.t_ret]
+    ahead_ms: int = max([0, *(one.seen.get("offset_ms", 0) for one in steps)])
+    return min(NEVER, max(times_ms) + ahead_ms)
 
 
 def _keys(rows: Rows) -> list[tuple[int, int]]:
