@@ -11,6 +11,7 @@ from trio.testing import MockClock
 
 from chronosdb.client import Client, Event, NotFound, PublishResult
 from chronosdb.wire import messages as m
+from chronosdb.wire import partition_for
 from tests.node.groups.test_dead_letter_admin import ONCE, fail
 from tests.support.in_process import broker, topic_broker
 from tests.support.raw_client import event
@@ -123,9 +124,10 @@ async def test_dead_letters_are_redriven_once_into_the_recreated_topic(clock: Mo
             await new.delete_topic("t")
             await new.create_topic("t", 5)
             assert await db.dlq.redrive("t") == len(IDS)
-            await new.reset_group("t.dlq", "chronos.redrive", to="earliest")
-            assert await new.dlq.redrive("t") == len(IDS)
-            assert len([each async for each in new.replay("t")]) == len(IDS)
+            assert await new.dlq.redrive("t") == 0
+            stored = [(each.message_id.encode(), each.partition) async for each in new.replay("t")]
+            assert len(stored) == len(IDS)
+            assert all(partition == partition_for(None, name, 5) for name, partition in stored)
 
 
 async def test_an_ack_for_the_old_topic_settles_nothing_in_the_new_one(
