@@ -18,7 +18,7 @@ from chronosdb.client.sync import connect
 from chronosdb.contrib.celery import Scheduler
 from chronosdb.contrib.celery.beat_store import CLAIM_MS
 from chronosdb.contrib.celery.names import uuid_of
-from chronosdb.contrib.celery.occurrences import following, upcoming
+from chronosdb.contrib.celery.occurrences import ask, following, upcoming
 from tests.contrib.celery_support import Site, close_clients, until
 
 pytestmark = pytest.mark.slow
@@ -200,6 +200,18 @@ def test_a_crontab_moves_forward_through_a_change_of_the_clocks(start):
     for rule in (crontab(minute="*/20", app=app), crontab(minute=30, hour=2, app=app)):
         times = range(ms(start), ms(start) + 6 * HOUR_MS, 600_000)
         assert all(following(rule, one) > one for one in times)
+
+
+def test_a_subclass_of_crontab_rests_after_a_run_in_a_repeated_hour():
+    class Own(crontab):
+        def is_due(self, last_run_at):
+            return super().is_due(last_run_at)
+
+    app = Celery(set_as_current=False)
+    app.conf.timezone = "Europe/Berlin"
+    second_pass = "2030-10-27T01:15Z"
+    rule = Own(30, 2, app=app, nowfun=lambda: dt.datetime.fromisoformat(second_pass))
+    assert not ask(rule, ms(second_pass), app.timezone)[0]
 
 
 def test_recent_occurrences_are_all_due_and_of_old_ones_the_last():

@@ -5,7 +5,7 @@ from __future__ import annotations
 import datetime as dt
 import json
 import time
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from importlib import import_module
 from itertools import pairwise
 
@@ -344,6 +344,32 @@ def test_the_worker_relays_the_outbox(jobs, bare, db, vendor, request):
             worker.process.terminate()
             assert worker.process.wait(20) == 0
     assert [event.message_id for event in db.replay(f"{bare.prefix}.default")] == [kept.id]
+
+
+async def test_a_worker_outlasts_a_node_that_dies_during_its_start(jobs, bare, tmp_path):
+    # The command stops between its setup and its second connection, until the node is gone.
+    pausing = """
+import anyio, os, time
+def run(*arguments, run=anyio.run):
+    print("set up")
+    while not os.path.exists("go"):
+        time.sleep(0.01)
+    return run(*arguments)
+anyio.run = run
+"""
+    bare.server = f"127.0.0.1:{free_port()}"
+    node = tmp_path / "node", "--listen", bare.server
+    with bare.configured(), ExitStack() as stack:
+        manage = tmp_path / "manage.py"
+        manage.write_text(pausing + manage.read_text())
+        with running_node(*node):
+            worker = stack.enter_context(bare.worker())
+            await worker.prints("set up")
+        (tmp_path / "go").touch()
+        await worker.prints("waiting for a node")
+        with running_node(*node):
+            result = await trio.to_thread.run_sync(lambda: finished(jobs.echo.enqueue()))
+            assert result.status == "SUCCESSFUL"
 
 
 def test_check_migrate_and_the_outbox_need_no_node(jobs, bare):

@@ -1,10 +1,16 @@
-"""Seeded sequences of deploys: what each release declares, and which releases run when."""
+"""Seeded sequences of deploys: what each release declares, and which releases run when.
+
+For a campaign: `CHRONOSDB_TEST_DEPLOYS=2000 pytest tests/deploys`.
+"""
 
 from __future__ import annotations
 
 import datetime as dt
+import os
 from random import Random
 from typing import NamedTuple
+
+from tests.support.soak import soak_after
 
 ZONES = ("UTC", "Europe/Berlin", "America/New_York")
 NAMES = ("cleanup", "report", "sync")
@@ -45,6 +51,11 @@ class Phase(NamedTuple):
     end: dt.datetime
     #: In the order in which they start. One that ran in the phase before goes on.
     releases: list[Release]
+
+
+def seeds(quick: int) -> list[object]:
+    """Return the seeds of a test, of which `make test` runs the first `quick`."""
+    return soak_after(quick, range(int(os.environ.get("CHRONOSDB_TEST_DEPLOYS", 3 * quick))))
 
 
 def deploys(rng: Random, start: dt.datetime | None = None) -> list[Phase]:

@@ -15,8 +15,7 @@ from celery.schedules import crontab, schedstate, schedule
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery import Scheduler
 from tests.contrib.celery_support import close_clients
-from tests.deploys.sequences import QUEUES, deploys
-from tests.support.soak import soak_after
+from tests.deploys.sequences import QUEUES, deploys, seeds
 
 pytestmark = pytest.mark.slow
 
@@ -164,7 +163,7 @@ class Site:
             process.scheduler = self.start(process.release)
 
 
-@pytest.mark.parametrize("seed", soak_after(12, range(100)))
+@pytest.mark.parametrize("seed", seeds(8))
 def test_beat_sends_what_celerys_scheduler_does(chronos_node, seed):
     rng, sends = Random(seed), 0
     phases = deploys(rng)

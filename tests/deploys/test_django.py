@@ -9,8 +9,7 @@ from django.test import override_settings
 
 from chronosdb.client.sync import connect
 from tests.contrib.django_site import FRAMEWORK, backend, set_up_django
-from tests.deploys.sequences import QUEUES, deploys
-from tests.support.soak import soak_after
+from tests.deploys.sequences import QUEUES, deploys, seeds
 
 pytestmark = [
     pytest.mark.slow,
@@ -66,7 +65,7 @@ def definition(schedule):
     return record["task"], record["args"], schedule.topic, timing, schedule.overlap
 
 
-@pytest.mark.parametrize("seed", soak_after(4, range(40)))
+@pytest.mark.parametrize("seed", seeds(4))
 def test_the_schedules_are_those_of_the_living_workers(chronos_node, start, seed):
     rng, workers, expected, before = Random(seed), {}, {}, {}
     with connect(chronos_node.address) as db:

@@ -9,7 +9,7 @@ import signal
 import sys
 from collections.abc import AsyncIterator, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, contextmanager, nullcontext
+from contextlib import AsyncExitStack, asynccontextmanager, contextmanager, nullcontext
 from typing import Any
 
 import anyio
@@ -117,10 +117,22 @@ class Command(BaseCommand):
 
 
 async def _run(worker: Worker, backend: ChronosBackend) -> None:
+    """Run a worker. The setup has reached a node, so one that is gone now is waited for."""
     config = backend.config
-    async with connect(
-        config.server, token=config.token, tls=config.tls, timeout=config.timeout
-    ) as db:
+    async with AsyncExitStack() as stack:
+        db = None
+        while db is None:
+            try:
+                db = await stack.enter_async_context(
+                    connect(
+                        config.server, token=config.token, tls=config.tls, timeout=config.timeout
+                    )
+                )
+            except ChronosError as error:
+                if not error.retryable:
+                    raise
+                logging.getLogger("chronosdb.worker").warning("waiting for a node: %r", error)
+                await anyio.sleep(1)
         await worker.run(db, signals=False)
 
 
