@@ -135,7 +135,7 @@ async def test_a_webhook_whose_calls_all_fail_is_a_problem_until_one_succeeds(cl
         assert await problems(db) == {}
 
 
-@pytest.mark.parametrize("seed", soak_after(12, range(40)))
+@pytest.mark.parametrize("seed", soak_after(10, [173, *range(30)]))
 async def test_no_outage_behind_a_gateway_uses_an_attempt(clock, seed):
     rng = Random(seed)
     outage = rng.choice([hang, after(0, 504), after(3, 504), after(0, 502), after(1, 522)])

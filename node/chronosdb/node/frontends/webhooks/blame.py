@@ -12,8 +12,10 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-UNAVAILABLE: Final = frozenset({408, 429, 502, 503, 504})
-_UNANSWERED: Final = frozenset({None, 504})
+#: A gateway got no answer: the standard status, and Cloudflare's.
+_GATEWAY_GAVE_UP: Final = frozenset({504, *range(520, 528), 530})
+UNAVAILABLE: Final = frozenset({408, 429, 502, 503, *_GATEWAY_GAVE_UP})
+_UNANSWERED: Final = frozenset({None, *_GATEWAY_GAVE_UP})
 
 #: The endpoint is down once this many sources have failed in a row, or connections to it.
 _DOWN_AFTER: Final = 3

@@ -14,9 +14,7 @@ from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
 from chronosdb.node.frontends.webhooks.request import Headers, check_headers, head_bytes, shortened
 
 _CHECK_S_MAX: Final = 10.0
-#: Cloudflare's statuses for an origin that it cannot reach.
-_FROM_GATEWAY: Final = frozenset({*range(520, 528), 530})
-#: tinyproxy's, besides the usual ones.
+#: tinyproxy's status for an endpoint that it cannot reach.
 _FROM_PROXY: Final = 500
 _HEAD_TOO_LARGE: Final = 431
 #: What nginx, Tomcat and others say instead, and also of other faults.
@@ -55,9 +53,9 @@ class Endpoint:
         return not (status is None or status in UNAVAILABLE or self.may_be_outage(status))
 
     def may_be_outage(self, status: int) -> bool:
-        """Tell whether a status can be an intermediary's, for an endpoint that it cannot reach."""
+        """Tell whether a status can be the proxy's, for an endpoint that it cannot reach."""
         is_forwarded = self._connections.forwards(self._target.origin)
-        return status in _FROM_GATEWAY or (is_forwarded and status == _FROM_PROXY)
+        return is_forwarded and status == _FROM_PROXY
 
     async def _shortened(self, headers: Headers, status: int | None) -> Headers | None:
         """Return fewer headers if their size has caused a failure."""

@@ -64,6 +64,8 @@ class _Call(NamedTuple):
     slowdowns: int
     was_up: bool
     was_checked: bool
+    #: Whether its source had failed, and nothing had been answered since.
+    was_in_outage: bool
     started_s: float
 
 
@@ -261,6 +263,7 @@ class Sender:
                 slowdowns=its_pace.slowdowns,
                 was_up=blame.is_up,
                 was_checked=is_checked,
+                was_in_outage=blame.awaits_answer(event.source),
                 started_s=trio.current_time(),
             )
             headers = request_headers(target, event, self._env.clock.now_ms())
@@ -295,11 +298,9 @@ class Sender:
             return self._unavailable(call, reason, status, wait_s)
         if status == 410 and call.event.identity not in self._gone_events:
             return await self._gone(call, reason)
-        # An outage can end between a call and its check.
-        was_in_outage = may_be_outage and call.pace.blame.awaits_answer(call.event.source)
         self._answered(call, "rejected")
         self._note_failure(reason)
-        if was_in_outage:
+        if may_be_outage and call.was_in_outage:  # It may have ended before the check.
             return Settlement("nack", 0, reason, counts=False)
         return _failed_attempt(reason, wait_s)
 
@@ -328,7 +329,7 @@ class Sender:
             attempt,
             status,
             asks_for_pause,
-            call.was_up,
+            call.was_up and not call.was_in_outage,
             call.was_checked,
             call.started_s,
         )
