@@ -17,6 +17,7 @@ from chronosdb.raft import (
     PauseSchedule,
     PutClusterSettings,
     PutSchedule,
+    RecordRuns,
     Request,
     Result,
     ResumeSchedule,
@@ -187,3 +188,14 @@ def test_the_limit_rises_with_the_feature_level(machine, monkeypatch):
     machine.do(PutClusterSettings({"feature_level": 2}))
     assert machine.put("b").ok
     assert machine.put("c").status is Status.LIMIT
+
+
+@pytest.mark.parametrize(("level", "run"), [(3, ()), (4, ("s/1/5", 2, "t"))])
+def test_a_moved_schedule_keeps_its_run_from_level_4(level: int, run: tuple[object, ...]) -> None:
+    schedules = Schedules()
+    schedules.apply(PutSchedule("s", "t", b"", False, 0), 1, level)
+    schedules.apply(RecordRuns({"s/1/5": 2}), 2, level)
+    schedules.apply(PutSchedule("s", "u", b"", False, 0), 3, level)
+    [row] = schedules.to_plain()
+    assert row[9:] == run
+    assert Schedules.from_plain([row]).view["s"] == schedules.view["s"]

@@ -146,3 +146,17 @@ async def test_a_schedule_that_has_ended_can_be_put_again_and_edited(db, rule) -
         assert (await db.schedules.put("s", "t", b"edited", **rule)).next_ts is None
     with pytest.raises(InvalidArgument, match="end is"):
         await db.schedules.put("new", "t", b"", **rule)
+
+
+@pytest.mark.parametrize("end", ["an hour", "deletion"])
+async def test_a_run_holds_a_schedule_that_has_moved(chronos_broker, db, end) -> None:
+    await db.create_topic("u")
+    await db.create_group("t", "g")
+    await db.schedules.put("s", "t", b"", every="1d", overlap="skip")
+    await db.schedules.trigger("s")
+    await db.schedules.put("s", "u", b"", every="1d", overlap="skip")
+    await chronos_broker.advance(seconds=1)
+    with pytest.raises(Conflict, match="unfinished in group 'g'"):
+        await db.schedules.trigger("s")
+    await (chronos_broker.advance(hours=1) if end == "an hour" else db.delete_topic("t"))
+    await db.schedules.trigger("s")

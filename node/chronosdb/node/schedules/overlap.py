@@ -31,6 +31,9 @@ from chronosdb.wire.errors import ChronosError, Overloaded
 
 #: Positions read at a time in the search for an event.
 _SCAN: Final = 4096
+#: A topic that a schedule has left may have lost its consumers. After this time, the run there counts
+#: as expired: it holds the schedule only while its group is at work.
+_LEFT_BEHIND_MS: Final = 3_600_000
 
 
 class Overlaps:
@@ -52,7 +55,7 @@ class Overlaps:
         places = defaultdict[tuple[str, int], list[Plan]](list)
         for plan, message_id in runs.items():
             if plan.info.run_id != message_id.decode():  # Otherwise this is a retry.
-                places[plan.info.topic, plan.info.run_partition].append(plan)
+                places[plan.info.run_topic or plan.info.topic, plan.info.run_partition].append(plan)
 
         async def admit_in(topic: str, index: int) -> None:
             for start in range(0, len(places[topic, index]), SCHEDULE_MARKS_MAX):
@@ -76,9 +79,10 @@ class Overlaps:
         if previous:
             reply = await self._broker.router.call(CheckRuns(topic, index, list(previous)))
             refused = {previous[i]: f"its run {i} {why}" for i, why in reply.unfinished.items()}
-        partitions = self._broker.topic(topic).partitions
         admitted = {
-            runs[plan].decode(): plan.partition_of(runs[plan], partitions)
+            runs[plan].decode(): plan.partition_of(
+                runs[plan], self._broker.topic(plan.info.topic).partitions
+            )
             for plan in plans
             if plan not in refused
         }
@@ -89,7 +93,9 @@ class Overlaps:
     async def _check(self, partition: Partition, request: CheckRuns) -> RunsChecked:
         search, unfinished = _Search(partition, self._env.clock.now_ms()), {}
         for number, message_id in enumerate(request.ids, 1):
-            if why := await search.why_unfinished(message_id.encode()):
+            info = self._metadata.view.schedules.get(message_id.partition("/")[0])
+            until_ms = info.put_ms + _LEFT_BEHIND_MS if info and info.run_topic else math.inf
+            if why := await search.why_unfinished(message_id.encode(), until_ms):
                 unfinished[message_id] = why
             if number % STEP == 0:
                 await trio.lowlevel.checkpoint()
@@ -106,8 +112,11 @@ class _Search:
         #: By offset, for all events that were read so far.
         self._positions: dict[int, int] = {}
 
-    async def why_unfinished(self, message_id: bytes) -> str:
-        """Return what an event waits for, or "" if it is finished, cancelled or gone."""
+    async def why_unfinished(self, message_id: bytes, until_ms: float) -> str:
+        """Return what an event waits for, or "" if it is finished, cancelled or gone.
+
+        It counts as expired from `until_ms` at the latest.
+        """
         partition = self._partition
         found = await partition.read(partition.find, message_id)
         if found is None or found.state is EventState.CANCELLED:
@@ -118,19 +127,19 @@ class _Search:
         if groups and all(group.cursor.low >= end for group in groups.values()):
             return ""
         try:
-            return await self._why_unsettled(found)
+            return await self._why_unsettled(found, until_ms)
         except OutOfRange:  # Retention has deleted it.
             return ""
         except WalError as error:
             raise Overloaded(f"cannot read the previous run of a schedule: {error}") from error
 
-    async def _why_unsettled(self, found: Found) -> str:
+    async def _why_unsettled(self, found: Found, until_ms: float) -> str:
         partition, groups = self._partition, self._partition.state.groups
         event = await partition.events.one(found.offset)
         batch, row = event.stored.batch, event.start
         due_ms = batch.due[row] if found.moved_ms is None else found.moved_ms
         position = await self._position(found.offset, max(due_ms, event.stored.published_at(row)))
-        expired = (batch.expires(row) or math.inf) <= self._now_ms
+        expired = min(batch.expires(row) or math.inf, until_ms) <= self._now_ms
         if position is None or not groups:
             return "" if expired or position is None else "waits for a first group"
         for name, group in groups.items():

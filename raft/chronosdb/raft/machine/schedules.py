@@ -65,7 +65,9 @@ class Schedules:
         assert_never(command)
 
     def delete_of_topic(self, topic: str) -> None:
-        """Delete all schedules that publish to `topic`."""
+        """Delete all schedules that publish to `topic`, and forget the runs that others left in it."""
+        for moved in [s for s in self._schedules.after() if s.run_topic == topic]:
+            self._keep(moved._replace(run_id="", run_partition=0, run_topic=""))
         kept = {s.name: s for s in self._schedules.after() if s.topic != topic}
         if len(kept) < len(self._schedules):
             self._schedules = SortedMap(kept.items())
@@ -88,8 +90,14 @@ class Schedules:
             return too_many("bytes of schedules", limits.SCHEDULE_BYTES_TOTAL_MAX)
         self._nbytes = grown
         info = ScheduleInfo(c.name, c.topic, c.definition, c.paused, index, c.now_ms, c.now_ms)
-        if known is not None and known.topic == c.topic:
-            info = info._replace(run_id=known.run_id, run_partition=known.run_partition)
+        if known is not None and known.run_id:
+            run_topic = known.run_topic or known.topic
+            if run_topic == c.topic or level >= FeatureLevel.V4:
+                info = info._replace(
+                    run_id=known.run_id,
+                    run_partition=known.run_partition,
+                    run_topic="" if run_topic == c.topic else run_topic,
+                )
         held = known is not None and known.paused and not known.draft
         self._keep(info._replace(draft=c.paused and not held and level >= FeatureLevel.V2))
         return Result(Status.OK, created=known is None, id=index)
@@ -153,7 +161,7 @@ class Schedules:
         for run_id, partition in c.runs.items():
             known = self._schedules.get(run_id.partition("/")[0])
             if known and len(run_id) <= limits.SCHEDULE_EVENT_ID_CHARS_MAX:
-                self._keep(known._replace(run_id=run_id, run_partition=partition))
+                self._keep(known._replace(run_id=run_id, run_partition=partition, run_topic=""))
         return Result(Status.OK)
 
     def _keep(self, schedule: ScheduleInfo) -> None:
@@ -166,7 +174,7 @@ class Schedules:
     def rows(self) -> Iterator[tuple[Any, ...]]:
         """Iterate over the snapshot rows of the current schedules, whatever changes meanwhile."""
         return (
-            s[: 11 if s.run_id else 9 if s.draft else 8 if s.owner else 7]
+            s[: 12 if s.run_topic else 11 if s.run_id else 9 if s.draft else 8 if s.owner else 7]
             for s in self._schedules.after()
         )
 

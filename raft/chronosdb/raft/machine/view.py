@@ -157,6 +157,8 @@ class ScheduleInfo(NamedTuple):
     #: The id and partition of the latest event, if runs must not overlap. Needs feature level 2.
     run_id: str = ""
     run_partition: int = 0
+    #: That event's topic, if the schedule has moved to another since. Needs feature level 4.
+    run_topic: str = ""
 
     def matches(self, topic: str, definition: bytes, *, paused: bool) -> bool:
         """Return whether the schedule already has this topic, definition and paused state."""
