@@ -1,5 +1,6 @@
 """A minority's clocks fire nothing early, and no brief error destroys anything (I28)."""
 
+import errno
 from contextlib import asynccontextmanager
 
 import pytest
@@ -298,3 +299,14 @@ async def test_a_damaged_clock_file_is_written_anew(clock, caplog):
         await node.start()
         await node.restart()
         assert caplog.text.count("clock cannot be read") == 1
+
+
+@pytest.mark.parametrize("code", [errno.EMFILE, errno.ENOSPC])
+async def test_a_node_outlives_a_lack_of_resources_for_its_clock_file(clock, caplog, code):
+    caplog.set_level("INFO")
+    async with broker(clock) as node:
+        await trio.sleep(59)
+        node.disk.fail_at(1, code)
+        await trio.sleep(2)
+        assert "cannot save the time" in caplog.text
+        assert node.serves

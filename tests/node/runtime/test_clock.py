@@ -10,6 +10,7 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.signal import Signal
+from chronosdb.node.runtime.timekeeper import SavedTime, TimeOptions
 from tests.support.in_process import START_MS, broker
 from tests.support.partition_log import read_log
 from tests.support.raw_client import event
@@ -69,3 +70,20 @@ async def test_no_event_is_due_later_than_its_fire_record(clock: MockClock) -> N
         fired = read_log(node.disk).fired
     assert len(fired) == 500
     assert [due_ms for _, due_ms, log_ms in fired if due_ms > log_ms] == []
+
+
+def test_only_a_full_disk_counts_downtime_at_once() -> None:
+    clock = Clock(lambda: 9000 * 10**6, lambda: 0)
+    clock.guard(TimeOptions(1000, 0, 60_000, in_cluster=False), SavedTime(2000, 0, []))
+    assert [clock.retention_ms(lambda: True), clock.retention_ms(lambda: False)] == [2000, 9000]
+
+
+def test_a_pause_between_two_readings_is_no_step() -> None:
+    seconds = iter([0, 0, 0, 0, 0, 0, 1, 1, 1, 9, 9, 9, 9])
+
+    def read_ns() -> int:
+        return next(seconds) * 10**9
+
+    clock = Clock(read_ns, read_ns)
+    clock.guard(TimeOptions(1000, 0, 60_000, in_cluster=False), None)
+    assert (clock.now_ms(), clock.keeper.steps) == (9000, 0)

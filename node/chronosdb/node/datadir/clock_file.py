@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import errno
 import logging
-from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -59,12 +59,16 @@ class ClockFile:
             await self.save()
 
     async def save(self) -> None:
-        """Save the time. A full disk leaves an older one, which only delays deletions."""
+        """Save the time. A lack of space or files leaves an older one, which only delays deletions."""
         env = self._env
         if (keeper := env.clock.keeper) is None:
             return
         async with self._writing:
             env.clock.now_ms()  # Brings the keeper up to date.
             content = msgspec.json.encode(_File(_FORMAT, keeper.saved()))
-            with suppress(DiskFull):
+            try:
                 await env.threads.run(env.disk.write_file_atomic, self._path, content)
+            except OSError as error:
+                if not (isinstance(error, DiskFull) or error.errno in {errno.EMFILE, errno.ENFILE}):
+                    raise
+                logger.info("cannot save the time, will retry: %s", error)

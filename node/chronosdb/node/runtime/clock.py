@@ -54,7 +54,7 @@ class Clock:
         self._steady_ns = steady_ns
         #: Changed only under `_lock`.
         self.keeper: Timekeeper | None = None
-        self._lock = threading.Lock()
+        self._lock = threading.RLock()
         #: The readings of `wall_ns` that are the node's time without a further check.
         self._unchecked = -_FOREVER_NS, _FOREVER_NS
         #: See `Timekeeper.floor_ms`. A record that was stamped earlier would soon look old.
@@ -96,10 +96,10 @@ class Clock:
 
     def trusted_ms(self) -> int:
         """Return a time that has certainly come, for decisions that cannot be undone."""
-        now_ms = self.now_ms()
         if self.keeper is None:
-            return now_ms
-        return now_ms - self.keeper.untrusted_ms if self.keeper.is_known else 0
+            return self.now_ms()
+        with self._lock:  # Another thread must not notice a correction between the two readings.
+            return self.now_ms() - self.keeper.untrusted_ms if self.keeper.is_known else 0
 
     def credible_ms(self) -> int:
         """Return the time, ignoring a jump of months since the start, however long it has stood."""
