@@ -29,7 +29,7 @@ from chronosdb.client import ChronosError, Client, Conflict, InvalidArgument, co
 from chronosdb.raft import LATEST_LEVEL, Options
 from tests.process.harness import NodeDied, NodeProcess
 from tests.process.load.display import workplace
-from tests.process.load.plan import HEALED_MS, Plan
+from tests.process.load.plan import HEALED_MS, SETTINGS, Plan
 from tests.process.load.run import Load, run_load
 from tests.process.load.world import TOPIC
 from tests.proof.history import Recorder
@@ -92,7 +92,12 @@ class RollingUpgrade(Load):
         self.cluster.wrapper = self._released = released
         self._level = level_of(released)
 
+    def _newer_options(self) -> tuple[str, ...]:
+        return ()  # `_restart` passes them to the current version.
+
     async def disturb(self) -> None:
+        # Leases outlast a change of leader only from feature level 4 on.
+        self.world.recorder.saw("settings", {**SETTINGS, "lease_grace_ms": 0})
         await self._expect_not_finalized()
         await self._upgrade(kill=False)
         await self._roll_back()
@@ -178,7 +183,7 @@ class RollingUpgrade(Load):
                 assert await process.stop(timeout_s=60) == 0
                 saw("stop", {"code": 0}, name)
             yield
-            process.wrapper = version
+            process.wrapper = version or ("env", "CHRONOS_CLOCK_TRUST_AFTER=0s")
             saw("start", {}, name)
             await self.cluster.start(name)
             saw("serving", {}, name)

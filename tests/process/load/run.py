@@ -45,6 +45,7 @@ _RESUME_S: Final = 3.0
 _LATENESS_MS_MAX: Final = 5000
 #: The time range of the final replays.
 _LAST_REPLAYS_MS: Final = 20_000
+_DEPARTURE_S: Final = 2.0
 _DRAIN_S: Final = 300.0
 _POLL_S: Final = 0.3
 
@@ -90,7 +91,11 @@ class Load:
         if self._alone:
             return Standalone(home, options, plan.faults, self._host)
         pki = Pki(directory / "pki") if plan.secure else None
-        return Cluster(home, options, cables=CableProcess(), pki=pki)
+        return Cluster(home, options + self._newer_options(), cables=CableProcess(), pki=pki)
+
+    def _newer_options(self) -> tuple[str, ...]:
+        """Return a cluster's flags that released versions lack. Its logs must be still at the end."""
+        return "--clock-trust-after", "0s"
 
     def run(self) -> None:
         """Run the load, and append the nodes' logs to the history."""
@@ -131,7 +136,15 @@ class Load:
             if self._alone:
                 await self.stage.stop("n1")
             else:  # A stop would move leaders, and the logs would differ again.
+                await self._await_departures()
                 await self.stage.crash(*self.cluster.nodes)
+
+    async def _await_departures(self) -> None:
+        """Wait until all replicas have the records of the members that have just left."""
+        await trio.sleep(_DEPARTURE_S)
+        with trio.move_on_after(_DRAIN_S):
+            while not await self.cluster.level(TOPIC):  # noqa: ASYNC110 - polls the nodes
+                await trio.sleep(_POLL_S)
 
     async def _work(self) -> None:
         world, rate = self.world, self._plan.rate
