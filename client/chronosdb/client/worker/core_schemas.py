@@ -56,9 +56,7 @@ def _adapt_schema(schema: Schema, readers: Sequence[Reader]) -> Schema:
         return _reading(schema, readers)
     encoder = getattr(getattr(function, "__self__", None), "encoder", None)
     if encoder is not None and schema["schema"]["type"] == "bytes":
-        return _reading(
-            schema["schema"], (lambda text: encoder.decode(text.encode()), _padded_base64)
-        )
+        return _decoding(schema["schema"], encoder)
     if readers and "config" in schema:
         readers = _READERS[schema["config"].get("val_json_bytes", "base64")]
     adapted = {
@@ -92,6 +90,21 @@ def _reading(schema: Schema, readers: Sequence[Reader]) -> Schema:
     """Let a schema of bytes take text, which the first reader that accepts it decodes."""
     core = sys.modules["pydantic_core"].core_schema
     decoding = core.no_info_before_validator_function(partial(_read, readers), schema)
+    return dict(core.no_info_after_validator_function(bytes, decoding))
+
+
+def _decoding(schema: Schema, encoder: Any) -> Schema:
+    """Decode text once with a declared encoder. As in pydantic, `schema` checks the encoded form."""
+    readers = (lambda text: encoder.decode(text.encode()), _padded_base64)
+
+    def decode(value: object, check: Callable[[object], bytes]) -> object:
+        if not isinstance(value, str):
+            return check(value)
+        check(_Decoded(value.encode()))
+        return _read(readers, value)
+
+    core = sys.modules["pydantic_core"].core_schema
+    decoding = core.no_info_wrap_validator_function(decode, schema)
     return dict(core.no_info_after_validator_function(bytes, decoding))
 
 

@@ -26,7 +26,7 @@ from chronosdb.wire.pydantic_values import (
 Decode: TypeAlias = Callable[[bytes], object]
 
 #: No installer enforces this, because the application brings its own pydantic.
-LOWEST_PYDANTIC: Final = (2, 10)
+LOWEST_PYDANTIC: Final = (2, 11)
 
 
 def decoder(kind: Any, where: str) -> Decode:
