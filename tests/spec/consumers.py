@@ -90,6 +90,14 @@ class Puller:
     async def ack(self, held):
         await self._post("ack", {"receipts": [held.handle]})
 
+    async def try_ack(self, held):
+        """Return whether the node accepts a receipt."""
+        path = f"/groups/{self._group.name}/ack"
+        status, _ = await self._http.send(
+            "POST", path, body={"receipts": [held.handle]}, may_fail={409}
+        )
+        return status != 409
+
     async def extend(self, held):
         await self._post("extend", {"receipts": [held.handle], "lease": 1})
 

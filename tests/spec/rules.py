@@ -493,6 +493,9 @@ class Rules:
         for group in self.model.groups.values():
             if how == "restore" and group.consumer == "webhook":  # Backups leave out its secret.
                 await self.world.db.webhooks.rotate(TOPIC, group.name)
+        while how == "restore" and self.held:  # Only pulled events are still held.
+            (name, _), got = self.held.popitem()
+            expect("ack from before a restore", await self._consumers[name].try_ack(got), False)
 
     async def strand(self, **fields):
         """Lose a publish with its leader, which keeps a copy when it returns."""
