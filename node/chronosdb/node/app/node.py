@@ -226,7 +226,7 @@ class Node:
         """Begin to save the time and to log its steps, now that it is known."""
         await self._clock_file.save()
         nursery.start_soon(self._clock_file.run)
-        nursery.start_soon(log_steps, self._env.clock)
+        log_steps(self._env.clock)
 
     async def _serve(
         self,

@@ -9,7 +9,6 @@ import trio
 
 from chronosdb.node.monitoring.metric import Metric, single_metric
 from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.timekeeper import Timekeeper
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import NOTICE
@@ -17,7 +16,6 @@ from chronosdb.wire.problems import NOTICE
 logger = logging.getLogger(__name__)
 
 _SHOWN_MS: Final = 3_600_000
-_LOG_EVERY_S: Final = 1.0
 
 
 async def clock_notices(clock: Clock) -> list[Problem]:
@@ -32,14 +30,19 @@ async def clock_notices(clock: Clock) -> list[Problem]:
     return [Problem("clock_stepped", NOTICE, "", "", _describe(keeper))]
 
 
-async def log_steps(clock: Clock) -> None:
-    """Log each step, and each change between following and ignoring the clock, until cancelled."""
+def log_steps(clock: Clock) -> None:
+    """From now on, log each step, and each change between following and ignoring the clock."""
     logged = 0, True
-    while (keeper := clock.keeper) is not None:
-        if logged != (keeper.steps, keeper.follows_system):
+
+    def log_news() -> None:
+        nonlocal logged
+        keeper = clock.keeper
+        if keeper is not None and logged != (keeper.steps, keeper.follows_system):
             logged = keeper.steps, keeper.follows_system
             logger.warning("%s", _describe(keeper))
-        await wait_until(next_tick_s(_LOG_EVERY_S))
+
+    log_news()
+    clock.on_step.append(log_news)
 
 
 def clock_metrics(clock: Clock) -> list[Metric]:

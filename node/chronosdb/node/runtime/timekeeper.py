@@ -86,7 +86,7 @@ class Timekeeper:
         self._moves: list[Move] = []
         #: The untrusted moves forward that the last move back has cancelled, as one.
         self.undone: Move | None = None
-        #: Grows whenever the time moves, or a move becomes trusted.
+        #: Grows with each step and each move, and when a move becomes trusted.
         self.changes = 0
         self.observe(steady_ms, offset_ms)
 
@@ -134,6 +134,7 @@ class Timekeeper:
         self.system_offset_ms = offset_ms
         if abs(step_ms) > self.options.max_skew_ms:
             self.steps += 1
+            self.changes += 1
             self.last_step_ms = step_ms
             self._stepped_ms = steady_ms
             self.follows_system = False
