@@ -480,6 +480,10 @@ class GroupQueue:
         wait_ms = max(self.policy.backoff_max_ms, by_ms - DURATION_MAX_MS)
         return self._retries.set_back(by_ms, now_ms + wait_ms)
 
+    def allow_renewals(self, now_ms: int) -> None:
+        """Give all leases time to be renewed, after a period in which none could be."""
+        self._leases.postpone(now_ms + self.policy.ack_timeout_ms // 2)
+
     def release(self, member: int, now_ms: int) -> list[Run]:
         """End the leases of a consumer that left, and queue its events for immediate redelivery.
 

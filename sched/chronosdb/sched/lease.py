@@ -180,6 +180,11 @@ class LeaseTable:
             earlier = lease._replace(deadline_ms=lease.deadline_ms - by_ms)
             self.grant(*self._end(piece), earlier)
 
+    def postpone(self, deadline_ms: int) -> None:
+        """Let no lease end before `deadline_ms`."""
+        for piece in [piece for piece in self._leases if piece[2].deadline_ms < deadline_ms]:
+            self._advance(piece, deadline_ms, piece[2].stage)
+
     def holder(self, position: int) -> Lease | None:
         """Return the lease on the event numbered `position`, or None if no consumer holds it."""
         return self._leases.get(position)

@@ -149,6 +149,23 @@ async def test_requests_during_the_change_take_effect(clock, how):
             assert await received(idle, GRACE_S + 1) == ["effect"]
 
 
+async def test_a_job_outlasts_the_absence_of_a_majority(clock):
+    async with cluster(clock, ack_timeout_ms=3000) as nodes, nodes.library() as db:
+        [leader] = (await nodes.topic(partitions=1)).leaders
+        async with join(db) as events:
+            await publish(db, "a")
+            job = await start(events)
+            others = [node for node in nodes.running if node.name != leader]
+            for node in others:
+                await node.kill()
+            await trio.sleep(6)
+            for node in others:
+                await node.start()
+            assert await received(events, GRACE_S) == []
+            assert job.attempt == 1
+            await job.extend(1)
+
+
 async def test_a_job_outlasts_an_outage_that_is_longer_than_its_lease(clock):
     async with standalone(clock, "a", ack_timeout_ms=2000) as (node, db), join(db) as busy:
         job = await start(busy)

@@ -145,6 +145,8 @@ class Dispatcher:
         self.grace_rules = GraceRules()
         self._led_ms = 0
         self._handovers = 0
+        #: Whether the node has been without its lease, and so has refused acks and renewals.
+        self._was_suspended = False
         #: The groups that have members or leases. A turn visits no others.
         self._active: dict[str, Group] = {}
         self._seen_ms = 0  # the previous clock reading
@@ -415,9 +417,16 @@ class Dispatcher:
             self._prefetcher.close()
 
     def _turn(self) -> None:
-        if self._stopping or self._handovers or self._nursery is None or not self.may_send():
+        if self._stopping or self._handovers or self._nursery is None:
+            return
+        if not self.may_send():
+            self._was_suspended = True
             return
         now_ms = self._now_ms()
+        if self._was_suspended:
+            self._was_suspended = False
+            for group in self._active.values():
+                group.queue.allow_renewals(now_ms)
         try:
             for group in list(self._active.values()):
                 if self._serve(group, now_ms):
