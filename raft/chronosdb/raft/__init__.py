@@ -81,6 +81,7 @@ from chronosdb.raft.machine.view import (
     ScheduleInfo,
     TopicInfo,
     WebhookRecord,
+    groups_of,
 )
 from chronosdb.raft.options import Options
 from chronosdb.raft.outcomes import OnResult, Outcome
@@ -162,6 +163,7 @@ __all__ = [
     "WebhookRecord",
     "decode",
     "encode",
+    "groups_of",
     "required_level",
     "settings_problem",
 ]

@@ -162,7 +162,7 @@ class GroupQueue:
     @property
     def leased(self) -> int:
         """The number of events that are leased to consumers and await an ack."""
-        return len(self._leases)
+        return self._leases.count
 
     @property
     def retrying(self) -> int:

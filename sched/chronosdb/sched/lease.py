@@ -15,13 +15,17 @@ from operator import itemgetter
 from typing import TYPE_CHECKING, Final, NamedTuple, TypeAlias
 
 from chronosdb.sched.heap import LazyHeap
-from chronosdb.sched.runs import RunMap
+from chronosdb.sched.runs import RunMap, RunSet
 
 if TYPE_CHECKING:
     from chronosdb.sched.runs import Run
 
 #: Ending a lease takes about as long as failing this many of its events.
 _LEASE_COST: Final = 16
+#: The ended leases that a member's list may always have.
+_STALE_RUNS: Final = 64
+#: If a member has fewer than one lease in this many, finding them beats a scan of all.
+_SPARSE: Final = 16
 
 
 class Stage(IntEnum):
@@ -65,20 +69,24 @@ class _Deadline:
 class LeaseTable:
     """Tracks which consumer holds each in-flight event, for one group in one partition."""
 
-    __slots__ = ("_deadlines", "_earliest", "_in_flight", "_leases")
+    __slots__ = ("_deadlines", "_earliest", "_granted", "_in_flight", "_leases", "count")
 
     def __init__(self) -> None:
         # Invariant: runs are disjoint: no position ever has two holders.
         self._leases: RunMap[Lease] = RunMap()
         # Invariant: positions held by each member, no zeros.
         self._in_flight: dict[int, int] = {}
+        # Invariant: for each of these members, runs that cover its leases, and possibly others.
+        self._granted: dict[int, list[Run]] = {}
+        #: The number of leased events.
+        self.count = 0
         # Invariant: one entry for every deadline of a lease; `_earliest` holds the same ones.
         self._deadlines: dict[int, _Deadline] = {}
         self._earliest: LazyHeap[int] = LazyHeap()
 
     def __len__(self) -> int:
         """Count the events that are leased to consumers."""
-        return sum(self._in_flight.values())
+        return self.count
 
     def grant(self, start: int, stop: int, lease: Lease) -> None:
         """Record a consumer's lease on the events numbered `[start, stop)`.
@@ -86,7 +94,12 @@ class LeaseTable:
         None of these events may be leased already.
         """
         self._leases.put(start, stop, lease)
-        self._in_flight[lease.member] = self._in_flight.get(lease.member, 0) + stop - start
+        held = self._in_flight[lease.member] = self._in_flight.get(lease.member, 0) + stop - start
+        self.count += stop - start
+        granted = self._granted.setdefault(lease.member, [])
+        granted.append((start, stop))
+        if len(granted) > 4 * held + _STALE_RUNS:
+            self._drop_stale_runs(lease.member)
         deadline = self._deadlines.get(lease.deadline_ms)
         if deadline is None:
             deadline = self._deadlines[lease.deadline_ms] = _Deadline()
@@ -115,6 +128,10 @@ class LeaseTable:
         """End and return a member's first `limit` leases from the event numbered `start` on."""
         if not self.in_flight(member):
             return []
+        if len(self._granted[member]) * _SPARSE < len(self._leases):
+            self._drop_stale_runs(member)
+            own = [run for run in self._granted[member] if run[1] > start]
+            return [piece for run in own[:limit] for piece in self.settle(*run)]
         ended = self._leases.extract(start, limit, lambda lease: lease.member == member)
         for piece in ended:
             self._uncount(*piece)
@@ -205,6 +222,13 @@ class LeaseTable:
         """Count the events that are leased to the consumer `member` and await its ack."""
         return self._in_flight.get(member, 0)
 
+    def _drop_stale_runs(self, member: int) -> None:
+        """Leave exactly one run for each of a member's leases, in order."""
+        pieces = (
+            one for run in RunSet(self._granted[member]) for one in self._leases.overlaps(*run)
+        )
+        self._granted[member] = [piece[:2] for piece in pieces if piece[2].member == member]
+
     def _held(self, start: int, stop: int, member: int, attempt: int) -> list[Piece]:
         return [
             piece
@@ -226,10 +250,12 @@ class LeaseTable:
 
     def _uncount(self, start: int, stop: int, lease: Lease) -> None:
         left = self._in_flight[lease.member] - (stop - start)
+        self.count -= stop - start
         if left:
             self._in_flight[lease.member] = left
         else:
             del self._in_flight[lease.member]
+            del self._granted[lease.member]
         deadline = self._deadlines[lease.deadline_ms]
         deadline.positions -= stop - start
         if not deadline.positions:

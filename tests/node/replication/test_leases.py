@@ -9,6 +9,7 @@ import trio
 from trio.testing import MockClock
 
 from chronosdb.node.groups.subscription import Subscription
+from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.messages import TransferRequest
 from chronosdb.node.runtime.future import await_callback
@@ -51,7 +52,7 @@ async def test_a_leader_without_a_lease_does_not_busy_loop(autojump_clock: MockC
         request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)
         sent: list[object] = []
         member = Subscription(1, request, "test", sent.append, lambda: True)
-        leader.dispatcher.set_members("g", [member], joined=True)
+        leader.dispatcher.set_members("g", Pool([member]), joined=True)
         await publish(leader, "one")
         await trio.sleep(1)
         assert w["a"].life is not None

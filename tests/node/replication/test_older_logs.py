@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.node.partition.trimming.limits import RetentionLimits
@@ -69,7 +70,7 @@ async def _lead_with_a_longer_log(w: World) -> Partition:
 def _join(partition: Partition) -> _Member:
     member = _Member()
     partition.dispatcher.open_group("g", RetryPolicy())
-    partition.dispatcher.set_members("g", [member], joined=True)
+    partition.dispatcher.set_members("g", Pool([member]), joined=True)
     return member
 
 

@@ -81,7 +81,9 @@ async def take_cut(source: BackupSource) -> Cut | None:
     # A group that only a log knew of would be invisible, and still hold back retention.
     groups = {key: group for key, group in after.groups.items() if group.topic in view.topics}
     # The logs may already use a feature level that was raised during the cut.
-    view = replace(view, groups={**groups, **view.groups}, settings=after.settings)
+    view = replace(
+        view, groups=SortedMap({**groups, **view.groups}.items()), settings=after.settings
+    )
     return Cut(view, {log: ranges[log] for log in logs})
 
 
@@ -96,7 +98,9 @@ def without_deleted_topics(view: ClusterView, later: ClusterView) -> ClusterView
     return replace(
         view,
         topics=topics,
-        groups={key: group for key, group in view.groups.items() if group.topic in topics},
+        groups=SortedMap(
+            (key, group) for key, group in view.groups.items() if group.topic in topics
+        ),
         schedules=SortedMap((s.name, s) for s in view.schedules.after() if s.topic in topics),
     )
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 from dataclasses import replace
 
 from chronosdb.node.datadir.instance import forked
-from chronosdb.raft import ClusterView, NodeInfo, TopicInfo
+from chronosdb.raft import ClusterView, NodeInfo, SortedMap, TopicInfo
 
 
 def reassign(
@@ -38,5 +38,5 @@ def reassign(
         forked(view),
         nodes={node.node: node for node in nodes},
         topics={name: moved(topic) for name, topic in view.topics.items()},
-        groups={key: replace(group, owners=()) for key, group in view.groups.items()},
+        groups=SortedMap((key, replace(group, owners=())) for key, group in view.groups.items()),
     )

@@ -28,7 +28,7 @@ from chronosdb.node.datadir.markers import RESTORING
 from chronosdb.node.datadir.worker_config import config_of
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import ClusterView, FeatureLevel, NodeInfo, NodeState, TopicInfo
+from chronosdb.raft import ClusterView, FeatureLevel, NodeInfo, NodeState, SortedMap, TopicInfo
 from chronosdb.raft.machine.placement import place
 from chronosdb.raft.offline import install_view
 from chronosdb.wal import DataDir, Disk, DiskFull, LogOptions
@@ -120,7 +120,7 @@ def _paused(view: ClusterView, manifest: Manifest) -> ClusterView:
         for key, group in view.groups.items()
         if not group.paused_ms and group.mode != "kafka" and group.group != REDRIVE_GROUP
     }
-    return replace(view, groups={**view.groups, **paused})
+    return replace(view, groups=SortedMap({**view.groups, **paused}.items()))
 
 
 def _node_config(env: Environment, config: Config, manifest: Manifest, *, paused: bool) -> Config:

@@ -16,8 +16,8 @@ from chronosdb.node.broker.partition_manager import PartitionHooks, PartitionMan
 from chronosdb.node.broker.relay import Relay
 from chronosdb.node.broker.router import Router
 from chronosdb.node.broker.topic_rules import (
+    CursorBudget,
     check_bounds,
-    check_cursors,
     check_min_insync,
     check_settings,
     check_standalone,
@@ -39,7 +39,15 @@ from chronosdb.node.replication.follower_reads import FollowerReads
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import KeyedLock
-from chronosdb.raft import CreateTopic, DeleteGroup, DeleteTopic, GroupInfo, PutGroup, TopicInfo
+from chronosdb.raft import (
+    CreateTopic,
+    DeleteGroup,
+    DeleteTopic,
+    GroupInfo,
+    PutGroup,
+    TopicInfo,
+    groups_of,
+)
 from chronosdb.raft.machine.features import required_level
 from chronosdb.sched import RetryPolicy
 from chronosdb.wal import DiskFull
@@ -81,6 +89,7 @@ class Broker:
         self.router = Router(self, metadata, fanout)
         self._dead_letters = DeadLetterPublisher(self, self.router)
         self.relay = Relay(self, self.router)
+        self._cursors = CursorBudget(self._defaults.cursor_bytes)
         self._stopping = False
         opener.on_dead_letters = self._dead_letters.post
 
@@ -384,7 +393,7 @@ class Broker:
         if known is not None and known.mode == mode:
             return False
         if known is None:
-            check_cursors(self._metadata.view, topic, self._defaults.cursor_bytes)
+            self._cursors.check(self._metadata.view, topic)
         command = PutGroup(topic, group, mode)
         require_level(self._metadata.view, required_level(command), f"a {mode} group")
         result = await self._metadata.change(command)
@@ -399,7 +408,7 @@ class Broker:
     def groups(self, topic: str) -> list[GroupInfo]:
         """Return a topic's groups sorted by name; raise NotFound if there is no such topic."""
         self.topic(topic)
-        return [g for (of, _), g in sorted(self._metadata.view.groups.items()) if of == topic]
+        return groups_of(self._metadata.view.groups, topic)
 
     def group(self, topic: str, name: str) -> GroupInfo:
         """Return a group's metadata; raise NotFound if there is no such topic or group."""

@@ -9,11 +9,11 @@ from typing import Final
 from chronosdb.node.broker.opener import PartitionDefaults
 from chronosdb.node.partition.partition import policy_for
 from chronosdb.node.replication.quorum import default_min_insync
-from chronosdb.raft import ClusterView, CreateTopic, NodeState
+from chronosdb.raft import ClusterView, CreateTopic, GroupInfo, NodeState, SortedMap, TopicInfo
 from chronosdb.raft.machine.settings import GROUP_SETTINGS, TOPIC_SETTINGS, settings_problem
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.letters import SUFFIX
-from chronosdb.wire.limits import MAX_NAME_CHARS, MAX_PARTITIONS_PER_TOPIC
+from chronosdb.wire.limits import MAX_NAME_CHARS
 from chronosdb.wire.units import format_duration
 
 #: The default replication factor in a cluster with at least this many nodes.
@@ -35,18 +35,28 @@ def check_settings(name: str, settings: Mapping[str, int], defaults: PartitionDe
     policy_for(defaults.retry, name, settings)
 
 
-def check_cursors(view: ClusterView, topic: str, budget_bytes: int) -> None:
-    """Raise InvalidArgument if one more group of `topic` would exceed the nodes' cursor budgets."""
-    nodes = sum(not node.has_left for node in view.nodes.values())
-    topics, most = view.topics, budget_bytes // _CURSOR_BYTES * max(1, nodes)
-    if topic not in topics or len(view.groups) < most // MAX_PARTITIONS_PER_TOPIC:
-        return
-    cursors = sum(topics[name].partitions for name, _ in view.groups)
-    if cursors + topics[topic].partitions > most:
-        raise InvalidArgument(
-            f"the consumer groups have {cursors} cursors, one per partition of their topic, and the"
-            f" limit is {most}; delete unused groups, or raise the nodes' cursor_budget"
-        )
+class CursorBudget:
+    """Counts the groups' cursors, from the changes between versions of the metadata."""
+
+    def __init__(self, budget_bytes: int) -> None:
+        self._per_node = budget_bytes // _CURSOR_BYTES
+        self._groups: SortedMap[tuple[str, str], GroupInfo] = SortedMap()
+        self._topics: Mapping[str, TopicInfo] = {}
+        self._cursors = 0
+
+    def check(self, view: ClusterView, topic: str) -> None:
+        """Raise InvalidArgument if one more group of `topic` would exceed the nodes' budgets."""
+        for old, new in view.groups.changes_since(self._groups):
+            self._cursors -= self._topics[old.topic].partitions if old else 0
+            self._cursors += view.topics[new.topic].partitions if new else 0
+        self._groups = view.groups
+        self._topics = view.topics
+        most = self._per_node * max(1, sum(not node.has_left for node in view.nodes.values()))
+        if topic in view.topics and self._cursors + view.topics[topic].partitions > most:
+            raise InvalidArgument(
+                f"the consumer groups have {self._cursors} cursors, one per partition of their topic,"
+                f" and the limit is {most}; delete unused groups, or raise the nodes' cursor_budget"
+            )
 
 
 def check_bounds(settings: Mapping[str, int]) -> None:

@@ -24,8 +24,8 @@ from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.groups.tally import Tally
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.delivering.grace import GraceRules
+from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import KeyedLock
@@ -55,10 +55,22 @@ class _Group:
     #: Generation of the metadata assignment that `owners` reflects.
     assignment: int = 0
     members: dict[str, Subscription] = field(default_factory=dict)
-    #: The same members by their entry on a roster, except those that cannot resume leases.
-    by_entry: dict[int, Subscription] = field(default_factory=dict)
+    #: The pool of all members. In an ordered group it is empty, and each member has its own.
+    pool: Pool = field(default_factory=Pool)
+    own_pools: dict[str, Pool] = field(default_factory=dict)
     #: Ordered groups: the owner of each partition.
     owners: dict[int, str] = field(default_factory=dict)
+
+    def add(self, name: str, member: Subscription) -> None:
+        self.members[name] = member
+        if self.mode == "ordered":
+            self.own_pools[name] = Pool([member])
+        else:
+            self.pool.add(member)
+            member.partitions = self.partitions.values()
+
+    def remove(self, name: str) -> None:
+        self.own_pools.pop(name, self.pool).remove(self.members.pop(name))
 
 
 class Consumers:
@@ -70,6 +82,7 @@ class Consumers:
         self._owners = owners
         #: Invariant: every group has members.
         self._groups: dict[GroupKey, _Group] = {}
+        self._by_topic: dict[str, dict[GroupKey, _Group]] = {}
         #: By topic id and index. Includes partitions that are paused for lack of a node lease.
         self._led: dict[tuple[int, int], Partition] = {}
         self.tally = Tally()
@@ -117,11 +130,11 @@ class Consumers:
                 self.leave(before)
             group = self._group(member, opened)
             member.join()
-            group.members[name] = member
-            if member.entry != LEGACY:
-                group.by_entry[member.entry] = member
+            group.add(name, member)
             joined(None)
             self._members_changed(key, group)
+            for partition in group.partitions.values():
+                partition.dispatcher.group(member.group).grace.greet([member])
             for partition in self._led_of(member.topic):
                 if partition.id.partition not in group.partitions:
                     self._open_in(key, group, partition)
@@ -144,6 +157,7 @@ class Consumers:
         if group is None or group.topic_id != topic_id:
             self._drop(key)  # The topic was deleted and recreated.
             group = self._groups[key] = _Group(topic_id, member.mode, member.start)
+            self._by_topic.setdefault(member.topic, {})[key] = group
         group.partitions |= {partition.id.partition: partition for partition in opened}
         return group
 
@@ -227,7 +241,7 @@ class Consumers:
 
     def groups_with_members(self, topic: str) -> list[str]:
         """Return the names of a topic's groups that have local members."""
-        return sorted(name for of, name in self._groups if of == topic)
+        return sorted(name for _, name in self._by_topic.get(topic, ()))
 
     def attached(self) -> list[AttachedMembers]:
         """Return the local members of all ordered groups, for the report to the Raft leader."""
@@ -243,9 +257,13 @@ class Consumers:
             self._drop((topic, name))
 
     def _drop(self, key: GroupKey) -> None:
-        """Drop a group of a deleted topic and disconnect its remaining members."""
-        group = self._groups.pop(key, None)
-        for member in [] if group is None else group.members.values():
+        """Drop a group. If it still has members, its topic was deleted: disconnect them."""
+        if (group := self._groups.pop(key, None)) is None:
+            return
+        del self._by_topic[key[0]][key]
+        if not self._by_topic[key[0]]:
+            del self._by_topic[key[0]]
+        for member in group.members.values():
             member.end(f"topic {key[0]!r} was deleted while being consumed")
 
     def leave(self, *members: Subscription, orderly: bool = False) -> None:
@@ -259,8 +277,7 @@ class Consumers:
             key = (member.topic, member.group)
             group, name = self._groups.get(key), self._owners.name(member)
             if group is not None and group.members.get(name) is member:
-                del group.members[name]
-                group.by_entry.pop(member.entry, None)
+                group.remove(name)
                 left.setdefault(key, []).append(member)
         for key, gone in left.items():
             group = self._groups[key]
@@ -268,7 +285,7 @@ class Consumers:
             for partition, member in product(group.partitions.values(), gone):
                 partition.dispatcher.release(member.group, member, orderly=orderly)
             if not group.members:
-                del self._groups[key]
+                self._drop(key)
 
     def led(self, partition: Partition) -> None:
         """Start delivering to connected consumers from a partition that this node now leads."""
@@ -277,8 +294,8 @@ class Consumers:
         partition.dispatcher.failures.is_enabled = lambda: (
             self._broker.feature_level >= FeatureLevel.V2
         )
-        for key, group in list(self._groups.items()):
-            if key[0] == partition.id.topic and group.topic_id == partition.id.topic_id:
+        for key, group in list(self._by_topic.get(partition.id.topic, {}).items()):
+            if group.topic_id == partition.id.topic_id:
                 self._open_in(key, group, partition)
 
     def deposed(self, partition: Partition) -> None:
@@ -286,11 +303,11 @@ class Consumers:
         index = partition.id.partition
         if self._leads(partition):
             del self._led[partition.id.topic_id, index]
-        for key, group in self._groups.items():
-            if key[0] == partition.id.topic and group.partitions.get(index) is partition:
+        for key, group in self._by_topic.get(partition.id.topic, {}).items():
+            if group.partitions.get(index) is partition:
                 del group.partitions[index]
-                partition.dispatcher.set_members(key[1], [], joined=False)
-                self._assign(key, group)
+                partition.dispatcher.set_members(key[1], Pool(), joined=False)
+                self._assign(key, group, changed=())
 
     async def run(self, metadata: Metadata) -> None:
         """Apply metadata changes until cancelled. Needed only in a cluster."""
@@ -358,7 +375,8 @@ class Consumers:
                 with suppress(NotFound):
                     self._open_group(partition, key[1], group.mode)
                     group.partitions[partition.id.partition] = partition
-                    self._assign(key, group)
+                    self._assign(key, group, changed=[partition.id.partition])
+                    partition.dispatcher.group(key[1]).grace.greet(group.members.values())
 
         try:
             partition.create_group(key[1], self._start(partition, key[1], group.start), on_created)
@@ -383,27 +401,27 @@ class Consumers:
         if group.mode == "ordered":
             self._owners.members_changed()
 
-    def _assign(self, key: GroupKey, group: _Group) -> None:
-        """Tell each partition which members receive this group's deliveries."""
-        for member in group.members.values():
-            member.partitions = []
-        ordered = group.mode == "ordered"
-        indices = sorted(group.partitions)
-        if ordered:
-            owners = self._owners.of(
-                *key, partitions=indices, members=group.members, current=group.owners
-            )
-            group.owners = dict(owners)
-        for index in indices:
-            partition = group.partitions[index]
-            members = list(group.members.values())
-            if ordered:
-                owner = group.owners.get(index)
-                members = [] if owner is None else [group.members[owner]]
-            for member in members:
-                member.partitions.append(partition)
-            partition.dispatcher.set_members(key[1], members, joined=bool(group.members))
-            partition.dispatcher.group(key[1]).grace.greet(group.by_entry)
+    def _assign(self, key: GroupKey, group: _Group, changed: Iterable[int] | None = None) -> None:
+        """Give the `changed` partitions (default: all), and those with new owners, their members."""
+        indices = set(group.partitions if changed is None else changed)
+        if group.mode == "ordered":
+            indices |= self._choose_owners(key, group)
+        for index in sorted(indices):
+            pool = group.own_pools[group.owners[index]] if index in group.owners else group.pool
+            group.partitions[index].dispatcher.set_members(key[1], pool, joined=bool(group.members))
+
+    def _choose_owners(self, key: GroupKey, group: _Group) -> set[int]:
+        """Update an ordered group's owners, and return the partitions whose owner has changed."""
+        before, indices = group.owners, sorted(group.partitions)
+        owners = self._owners.of(*key, partitions=indices, members=group.members, current=before)
+        group.owners = dict(owners)
+        owned: dict[str, list[Partition]] = {name: [] for name in before.values()}
+        for index, name in owners.items():
+            owned.setdefault(name, []).append(group.partitions[index])
+        for name, partitions in owned.items():
+            if name in group.members:
+                group.members[name].partitions = partitions
+        return {index for index in indices if before.get(index) != owners.get(index)}
 
     def _next_generation(self) -> int:
         self._last_generation += 1

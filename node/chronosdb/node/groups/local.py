@@ -161,7 +161,7 @@ def _member(member: Subscription, partitions: Sequence[Partition]) -> GroupMembe
     return GroupMember(
         member.id,
         member.client,
-        [partition.id.partition for partition in member.partitions],
+        sorted(partition.id.partition for partition in member.partitions),
         member.credits,
         # The member may still hold deliveries of a partition that was reassigned.
         sum(p.dispatcher.in_flight(member.group, member) for p in partitions),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping, Sequence
+from itertools import islice
 from typing import Protocol
 
 from typing_extensions import override
@@ -60,7 +61,9 @@ class StandaloneOwners(Owners):
         members: Collection[str],
         current: Mapping[int, str],
     ) -> Mapping[int, str]:
-        return assign(partitions, sorted(members), current)
+        # With more members than partitions, the others would get none.
+        owners = {name for name in current.values() if name in members}
+        return assign(partitions, sorted(owners.union(islice(members, len(partitions)))), current)
 
     @override
     def members_changed(self) -> None:

@@ -75,7 +75,7 @@ class PullMember:
                 with trio.move_on_after(_FIRST_READ_S) as scope:
                     while member.credits and self._has_room() and (ready := self.ready()):
                         self._turn += 1  # Take turns, so that no partition starves the others.
-                        ready[self._turn % len(ready)].wake()
+                        ready[self._turn % len(ready)].group(self._group).host.wake()
                         taken = len(frames)
                         with trio.move_on_after(_NEXT_READ_S):
                             await self._waiters.park()

@@ -29,6 +29,7 @@ class PullSubscription(Subscription):
     ) -> None:
         super().__init__(member_id, request, "http", send, has_capacity)
         self.entry = PULLERS
+        self.is_polled = True
         #: The process whose pull is taking events.
         self.puller: m.WorkerInfo | None = None
         #: The process that last pulled an event, by partition and position.

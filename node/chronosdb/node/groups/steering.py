@@ -25,7 +25,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.clock import Clock
-from chronosdb.raft import NO_LEADER, GroupInfo
+from chronosdb.raft import NO_LEADER, GroupInfo, SortedMap
 from chronosdb.sched import Demand, Limits, Quota, Share
 from chronosdb.sched.quota import SHARE_MS
 from chronosdb.wire.errors import ChronosError, Overloaded
@@ -40,6 +40,7 @@ _SPACING_S: Final = 0.002
 class _Keeper:
     """The quotas of a topic whose partition 0 this node leads."""
 
+    partition: Partition
     since_ms: float
     quotas: dict[str, Quota] = field(default_factory=dict)
 
@@ -64,9 +65,9 @@ class Steering:
         self._agenda = agenda
         #: The groups that have controls, as last applied, and the metadata that they came from.
         self._controlled: dict[GroupKey, GroupInfo] = {}
-        self._seen: object = None
+        self._seen: SortedMap[GroupKey, GroupInfo] = SortedMap()
         self._gates: dict[GroupKey, Gate] = {}
-        self._keepers: dict[Partition, _Keeper] = {}
+        self._keepers: dict[str, _Keeper] = {}
         #: Numbers this node's requests, also across restarts.
         self._numbers = count(max(0, clock.now_ms()) * 1000)
         self._nursery: trio.Nursery | None = None
@@ -76,11 +77,16 @@ class Steering:
     def led(self, partition: Partition) -> None:
         """Start keeping a topic's quotas, if this is its first partition."""
         if partition.id.partition == 0:
-            self._keepers[partition] = _Keeper(_now_ms())
+            self._keepers[partition.id.topic] = _Keeper(partition, _now_ms())
 
     def deposed(self, partition: Partition) -> None:
         """Stop keeping the quotas that belong to a partition."""
-        self._keepers.pop(partition, None)
+        if self._keeper(partition) is not None:
+            del self._keepers[partition.id.topic]
+
+    def _keeper(self, partition: Partition) -> _Keeper | None:
+        keeper = self._keepers.get(partition.id.topic)
+        return keeper if keeper is not None and keeper.partition is partition else None
 
     async def run(self) -> None:
         """Apply changes of controls, and host the tasks that renew shares, until cancelled."""
@@ -98,14 +104,15 @@ class Steering:
         groups = self._metadata.view.groups
         if groups is self._seen:
             return
-        before, self._seen = self._controlled, groups
-        self._controlled = {key: g for key, g in groups.items() if g.controls or g.paused_ms}
-        for key in {**before, **self._controlled}:
-            if before.get(key) is not self._controlled.get(key):
-                self._apply(key)
-        for partition, keeper in self._keepers.items():
-            for name in [n for n in keeper.quotas if (partition.id.topic, n) not in self._gates]:
-                del keeper.quotas[name]
+        before, self._seen = self._seen, groups
+        for key, _, info in groups.changed_items(before):
+            if info is not None and (info.controls or info.paused_ms):
+                self._controlled[key] = info
+            elif self._controlled.pop(key, None) is None:
+                continue
+            self._apply(key)
+            if key not in self._gates and (keeper := self._keepers.get(key[0])) is not None:
+                keeper.quotas.pop(key[1], None)
 
     def _apply(self, key: GroupKey) -> None:
         info, gate = self._controlled.get(key), self._gates.get(key)
@@ -159,7 +166,7 @@ class Steering:
 
     async def _serve(self, partition: Partition, request: f.AskQuota) -> f.QuotaGranted:
         self._refresh()
-        gate, keeper = self._gates.get((request.topic, request.group)), self._keepers.get(partition)
+        gate, keeper = self._gates.get((request.topic, request.group)), self._keeper(partition)
         if gate is None or keeper is None or gate.limits == Limits():
             raise Overloaded(f"this node has no limits of group {request.group!r}; try again")
         now_ms = _now_ms()

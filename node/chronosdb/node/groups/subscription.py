@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Final
 
 import trio
@@ -85,9 +85,7 @@ class Subscription(Member):
         #: Whether the subscription was closed. Invariant: once set it stays set.
         self.gone = False
         #: The partitions that currently deliver to this member.
-        self.partitions: list[Partition] = []
-        #: The dispatchers that wait for this member, as an ordered set.
-        self._waiting: dict[Callable[[], None], None] = {}
+        self.partitions: Collection[Partition] = ()
 
     def join(self) -> None:
         """Record that the member is in its group from now on."""
@@ -113,10 +111,6 @@ class Subscription(Member):
         self.ack_timeout_ms = ack_timeout_ms
         # A third of a lease can pass before the client renews it.
         return max(ack_timeout_ms, min(self.stall_ms * 3 // 2, MAX_EXTEND_MS))
-
-    @override
-    def when_ready(self, wake: Callable[[], None]) -> None:
-        self._waiting[wake] = None
 
     @override
     def deliver(self, message: Deliver, count: int) -> None:
@@ -191,7 +185,5 @@ class Subscription(Member):
 
     def wake(self) -> None:
         """Tell the waiting partitions that this consumer may be able to receive events again."""
-        if self._waiting:
-            waiting, self._waiting = self._waiting, {}
-            for wake in waiting:
-                wake()
+        if self.on_ready is not None:
+            self.on_ready(self)

@@ -34,7 +34,7 @@ class Agenda:
         self._metadata = metadata
         self._on_change = on_change
         #: The schedules as they are once `_changes` has been applied.
-        self._seen = SortedMap[ScheduleInfo]()
+        self._seen = SortedMap[str, ScheduleInfo]()
         self._changes: Iterator[tuple[ScheduleInfo | None, ScheduleInfo | None]] = iter(())
         #: Only schedules that occur within LEAD_MS stay parsed.
         self._near: dict[str, Plan] = {}

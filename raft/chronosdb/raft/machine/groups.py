@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
-from types import MappingProxyType
 from typing import Any
 
 from chronosdb.raft import limits
@@ -19,8 +18,9 @@ from chronosdb.raft.machine.commands import (
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.settings import GROUP_CONTROLS, GROUP_SETTINGS, frozen, settings_problem
+from chronosdb.raft.machine.sorted_map import SortedMap
 from chronosdb.raft.machine.topics import missing_topic, too_many
-from chronosdb.raft.machine.view import GroupInfo, TopicInfo
+from chronosdb.raft.machine.view import GroupInfo, TopicInfo, groups_of
 
 _ORDERED = "ordered"
 GROUP_MODES = (_ORDERED, "shared", "keyed", "fair", "kafka")
@@ -32,17 +32,14 @@ class Groups:
     """All groups, by topic and name. ClusterState ensures that each group's topic exists."""
 
     def __init__(self) -> None:
-        self._groups: dict[tuple[str, str], GroupInfo] = {}
+        self._groups: SortedMap[tuple[str, str], GroupInfo] = SortedMap()
         #: Invariant: the sum of `_owners_nbytes` over all groups.
         self._owners_nbytes = 0
-        self._view: Mapping[tuple[str, str], GroupInfo] | None = None
 
     @property
-    def view(self) -> Mapping[tuple[str, str], GroupInfo]:
-        """An immutable copy of the groups, cached until the next change."""
-        if self._view is None:
-            self._view = MappingProxyType(dict(self._groups))
-        return self._view
+    def view(self) -> SortedMap[tuple[str, str], GroupInfo]:
+        """The groups. Each change replaces this immutable map."""
+        return self._groups
 
     def apply(
         self, command: GroupCommand, topic: TopicInfo | None, index: int, now_ms: int
@@ -109,33 +106,32 @@ class Groups:
 
     def delete_of_topic(self, topic: str) -> None:
         """Delete all groups of a topic."""
-        for key in [key for key in self._groups if key[0] == topic]:
-            self._put(key, None)
+        for group in groups_of(self._groups, topic):
+            self._put((topic, group.group), None)
 
     def _put(self, key: tuple[str, str], group: GroupInfo | None) -> None:
         self._owners_nbytes += _owners_nbytes(group) - _owners_nbytes(self._groups.get(key))
         if group is None:
-            del self._groups[key]
+            self._groups = self._groups.without(key)
         else:
-            self._groups[key] = group
-        self._view = None
+            self._groups = self._groups.with_item(key, group)
 
     def to_plain(self) -> list[Any]:
         """Serialize the groups for a snapshot (FORMAT.md)."""
-        return list(map(_to_plain, self._groups.values()))
+        return list(map(_to_plain, self._groups.after()))
 
     @classmethod
     def from_view(cls, view: Mapping[tuple[str, str], GroupInfo]) -> Groups:
         """Rebuild the mutable consumer group state from a read-only copy of the metadata."""
         groups = cls()
-        for key, group in view.items():
-            groups._put(key, group)
+        groups._groups = SortedMap(view.items())
+        groups._owners_nbytes = sum(map(_owners_nbytes, groups._groups.after()))
         return groups
 
     @classmethod
     def from_plain(cls, plain: list[Any]) -> Groups:
         """Load the groups from a snapshot. Snapshot format 3 has no partition assignments."""
-        groups = cls()
+        groups = {}
         for topic, name, mode, settings, created_ms, *assigned in plain:
             generation, owners, *optional = assigned or (0, ())
             group = GroupInfo(
@@ -144,8 +140,8 @@ class Groups:
             if optional:
                 group = replace(group, **optional[0])
                 group = replace(group, controls=frozen(group.controls))
-            groups._put((topic, name), group)
-        return groups
+            groups[topic, name] = group
+        return cls.from_view(groups)
 
 
 def _to_plain(g: GroupInfo) -> list[Any]:

@@ -33,13 +33,13 @@ from chronosdb.raft.machine.view import ScheduleInfo
 class Schedules:
     """All schedules by name."""
 
-    def __init__(self, schedules: SortedMap[ScheduleInfo] | None = None) -> None:
+    def __init__(self, schedules: SortedMap[str, ScheduleInfo] | None = None) -> None:
         self._schedules = schedules or SortedMap()
         #: Invariant: the sum of all definitions' lengths.
         self._nbytes = sum(len(s.definition) for s in self._schedules.after())
 
     @property
-    def view(self) -> SortedMap[ScheduleInfo]:
+    def view(self) -> SortedMap[str, ScheduleInfo]:
         """The schedules, as an immutable object that each change replaces."""
         return self._schedules
 

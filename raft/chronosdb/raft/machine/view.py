@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
+from itertools import takewhile
 from typing import NamedTuple
 
 from chronosdb.raft.machine.features import LEVEL_SETTING
@@ -180,17 +181,17 @@ class ClusterView:
     version: int
     topics: Mapping[str, TopicInfo]
     #: Keyed by (topic, group).
-    groups: Mapping[tuple[str, str], GroupInfo]
+    groups: SortedMap[tuple[str, str], GroupInfo]
     nodes: Mapping[str, NodeInfo]
     #: Greater than every topic id ever used.
     next_topic_id: int
-    schedules: SortedMap[ScheduleInfo]
+    schedules: SortedMap[str, ScheduleInfo]
     #: The voters since log entry `voters_base`; empty until the first change is applied.
     voters: tuple[str, ...] = ()
     voters_base: int = 0
     settings: Settings = field(default_factory=dict)
     #: The encoded users and roles.
-    accounts: Mapping[str, bytes] = field(default_factory=dict, repr=False)
+    accounts: SortedMap[str, bytes] = field(default_factory=SortedMap, repr=False)
     #: Keyed by (topic, group).
     webhooks: Mapping[tuple[str, str], WebhookRecord] = field(default_factory=dict, repr=False)
 
@@ -216,3 +217,8 @@ class ClusterView:
     def is_forked(self) -> bool:
         """Whether this instance began with a part of another's data, as after a restore."""
         return bool(self.settings.get(FORKED_SETTING))
+
+
+def groups_of(groups: SortedMap[tuple[str, str], GroupInfo], topic: str) -> list[GroupInfo]:
+    """Return one topic's groups, sorted by name."""
+    return list(takewhile(lambda group: group.topic == topic, groups.after((topic, ""))))

@@ -31,14 +31,14 @@ class Accounts:
     def __init__(self, metadata: Metadata, clock: Clock) -> None:
         self._metadata = metadata
         self._clock = clock
-        self._directory = Directory({})
+        self._directory = Directory()
 
     @property
     def directory(self) -> Directory:
         """The users and roles as this node knows them. The object is replaced when they change."""
         records = self._metadata.view.accounts
         if records is not self._directory.records:
-            self._directory = Directory(records)
+            self._directory.update(records)
         return self._directory
 
     def token(self, sha256: bytes, expires_after_ms: int | None) -> TokenInfo:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hmac
 import math
-from collections import Counter
 from typing import Final, TypeAlias
 
 import trio
@@ -12,7 +11,7 @@ import trio
 from chronosdb.node.api.access import ANONYMOUS, Credentials, Principal
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.audit import Refusals
-from chronosdb.node.api.auth.directory import ADMIN_USER
+from chronosdb.node.api.auth.directory import ADMIN_USER, ROLE_KEY, USER_KEY
 from chronosdb.node.api.auth.rate_limiter import RateLimiter
 from chronosdb.node.api.auth.user_policy import UserPolicy
 from chronosdb.node.metadata.metadata import Metadata
@@ -47,8 +46,10 @@ class Authenticator:
         self._clock = clock
         self._failures = RateLimiter(_FAILURE_BURST_S)
         self._publishes = RateLimiter(burst_s=1.0)
-        self._sessions: dict[UserPolicy, _Proof] = {}
-        self._per_user = Counter[str]()
+        #: The open sessions by user.
+        self._sessions: dict[str, dict[UserPolicy, _Proof]] = {}
+        #: The users that logged in since the last check. They may have seen other records than it.
+        self._new_logins: set[str] = set()
         #: Invariant: no open session's token expires before this time.
         self._next_expiry_ms = math.inf
 
@@ -63,7 +64,7 @@ class Authenticator:
             self.refusals.record("login_failed", source, reason=error.message)
             raise
         principal, limit = Principal(user.name, address), user.max_connections
-        if 0 < limit <= self._per_user[user.name]:
+        if 0 < limit <= len(self._sessions.get(user.name, ())):
             self.refusals.record("limited", principal, max_connections=limit)
             raise Overloaded(
                 f"user {user.name!r} has reached its limit of connections to this node"
@@ -71,24 +72,37 @@ class Authenticator:
             )
         directory = self._accounts.directory
         policy = UserPolicy(principal, directory, self.refusals, self._publishes, self._forget)
-        self._sessions[policy] = proof
-        self._per_user[user.name] += 1
+        self._sessions.setdefault(user.name, {})[policy] = proof
+        self._new_logins.add(user.name)
         return policy
 
     async def run(self) -> None:
         """Recheck the open sessions whenever an account changes or a token expires."""
-        checked = None
+        checked = self._accounts.directory.records
         while True:
-            changed, directory = self._metadata.changed, self._accounts.directory
-            if directory is not checked or self._clock.now_ms() >= self._next_expiry_ms:
-                checked, self._next_expiry_ms = directory, math.inf
-                for policy, proof in list(self._sessions.items()):
-                    try:
-                        policy.update(self._identify(proof, policy.principal.name), directory)
-                    except AuthError as error:
-                        policy.revoke(error.message)
+            changed = self._metadata.changed
+            records = self._accounts.directory.records
+            keys = [key for key, _, _ in records.changed_items(checked)]
+            has_expired = self._clock.now_ms() >= self._next_expiry_ms
+            if has_expired or any(key.startswith(ROLE_KEY) for key in keys):
+                self._next_expiry_ms = math.inf
+                self._recheck(list(self._sessions))
+            elif records is not checked:
+                self._recheck(
+                    sorted(self._new_logins | {key.removeprefix(USER_KEY) for key in keys})
+                )
+            checked = records
+            self._new_logins.clear()
             with trio.move_on_after(_EXPIRY_CHECK_S):
                 await changed.wait()
+
+    def _recheck(self, users: list[str]) -> None:
+        for name in users:
+            for policy, proof in list(self._sessions.get(name, {}).items()):
+                try:
+                    policy.update(self._identify(proof, name))
+                except AuthError as error:
+                    policy.revoke(error.message)
 
     async def _verify(self, proof: _Proof, credentials: Credentials) -> UserInfo:
         """Identify the user, delaying the attempt if its address has failed too often.
@@ -151,7 +165,6 @@ class Authenticator:
 
     def _forget(self, policy: UserPolicy) -> None:
         name = policy.principal.name
-        del self._sessions[policy]
-        self._per_user[name] -= 1
-        if not self._per_user[name]:
-            del self._per_user[name]
+        del self._sessions[name][policy]
+        if not self._sessions[name]:
+            del self._sessions[name]

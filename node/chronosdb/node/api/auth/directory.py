@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
 from typing import Final
 
 from msgspec.msgpack import Decoder
 
 from chronosdb.node.api.access import Permission
 from chronosdb.node.api.auth.grants import ADMIN, ADMIN_ROLE, ROLE_PREFIX, Grant
+from chronosdb.raft import SortedMap
 from chronosdb.wire.errors import NotFound
 from chronosdb.wire.messages import RoleInfo, UserInfo
 
@@ -24,18 +24,48 @@ _decode_role = Decoder(RoleInfo).decode
 
 
 class Directory:
-    """The users and roles of one version of the metadata, in name order."""
+    """The users and roles in the metadata. It follows the metadata's changes."""
 
-    def __init__(self, records: Mapping[str, bytes]) -> None:
-        self.records = records
-        keys = sorted(records)
-        users = [_decode_user(records[key]) for key in keys if key.startswith(USER_KEY)]
-        roles = [_decode_role(records[key]) for key in keys if key.startswith(ROLE_KEY)]
-        self.users = {user.name: user for user in users}
-        self.roles = {role.name: role for role in roles}
-        self.by_token = {t.sha256: (user, t.expires_ms) for user in users for t in user.tokens}
-        self.by_certificate = {user.certificate: user for user in users if user.certificate}
+    def __init__(self) -> None:
+        self.records: SortedMap[str, bytes] = SortedMap()
+        self.users: SortedMap[str, UserInfo] = SortedMap()
+        self.roles: SortedMap[str, RoleInfo] = SortedMap()
+        self.by_token: dict[bytes, tuple[UserInfo, int | None]] = {}
+        self.by_certificate: dict[str, UserInfo] = {}
         self._expanded: dict[str, list[Grant]] = {}
+
+    def update(self, records: SortedMap[str, bytes]) -> None:
+        """Apply the differences to another version of the records."""
+        changes = list(records.changed_items(self.records))
+        self.records = records
+        self._expanded.clear()
+        for key, old, _ in changes:  # First, because a credential may have moved to another user.
+            if old is not None:
+                self._remove(key)
+        for key, _, new in changes:
+            if new is not None:
+                self._add(key, new)
+
+    def _remove(self, key: str) -> None:
+        if key.startswith(ROLE_KEY):
+            self.roles = self.roles.without(key.removeprefix(ROLE_KEY))
+        elif key.startswith(USER_KEY):
+            user = self.users[key.removeprefix(USER_KEY)]
+            self.users = self.users.without(user.name)
+            self.by_certificate.pop(user.certificate, None)
+            for token in user.tokens:
+                self.by_token.pop(token.sha256, None)
+
+    def _add(self, key: str, record: bytes) -> None:
+        if key.startswith(ROLE_KEY):
+            role = _decode_role(record)
+            self.roles = self.roles.with_item(role.name, role)
+        elif key.startswith(USER_KEY):
+            user = _decode_user(record)
+            self.users = self.users.with_item(user.name, user)
+            self.by_token |= {token.sha256: (user, token.expires_ms) for token in user.tokens}
+            if user.certificate:
+                self.by_certificate[user.certificate] = user
 
     def user(self, name: str) -> UserInfo:
         """Return a stored or built-in user, or raise NotFound."""

@@ -56,17 +56,19 @@ class ScheduleOwners:
     async def run(self) -> None:
         """On the Raft leader, stop and pause the schedules of revoked owners, until cancelled."""
         self._schedules.scheduler.is_allowed = self._may_publish
-        directory, checked = self._accounts.directory, SortedMap[ScheduleInfo]()
+        accounts = self._metadata.view.accounts
+        checked = SortedMap[str, ScheduleInfo]()
         while True:
             await trio.sleep(_CHECK_S)
-            if directory is not self._accounts.directory:
-                directory, checked = self._accounts.directory, SortedMap()
+            if accounts is not self._metadata.view.accounts:
+                accounts = self._metadata.view.accounts
+                checked = SortedMap()
             schedules = self._metadata.view.schedules
             if self._metadata.is_leader and await self._pause_revoked(schedules, checked):
                 checked = schedules
 
     async def _pause_revoked(
-        self, schedules: SortedMap[ScheduleInfo], checked: SortedMap[ScheduleInfo]
+        self, schedules: SortedMap[str, ScheduleInfo], checked: SortedMap[str, ScheduleInfo]
     ) -> bool:
         """Check the schedules that changed since `checked`; return False if a pause failed."""
         allowed = set[tuple[str, str]]()

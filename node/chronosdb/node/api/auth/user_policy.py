@@ -38,6 +38,7 @@ class UserPolicy(Policy):
         self.on_revoked: Callable[[str], None] = lambda _reason: None
         self._user = directory.user(principal.name)
         self._directory = directory
+        self._grants = directory.grants(self._user)
         self._refusals = refusals
         self._publishes = publishes
         self._on_close = on_close
@@ -90,10 +91,11 @@ class UserPolicy(Policy):
     def close(self) -> None:
         self._end("the session is closed")
 
-    def update(self, user: UserInfo, directory: Directory) -> None:
+    def update(self, user: UserInfo) -> None:
         """Apply changed grants. End the session if it may have a stream that they do not allow."""
-        lost = self._directory.grants(self._user) - directory.grants(user)
-        self._user, self._directory = user, directory
+        before, self._grants = self._grants, self._directory.grants(user)
+        self._user = user
+        lost = before - self._grants
         if not lost:
             return
         denied = {needs for needs in self._allowed if self._missing(needs) is not None}

@@ -28,6 +28,7 @@ from chronosdb.node.api.webhooks.destinations import Destinations
 from chronosdb.node.configuration.origins import Origin, split_url
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers.fanout import Fanout
+from chronosdb.raft import ClusterView
 from chronosdb.wire import messages as m
 from chronosdb.wire.problems import ProblemKind
 
@@ -82,6 +83,7 @@ class Targets:
         self._targets: dict[Key, Target] = {}
         #: The parts of the metadata from which `_targets` was derived.
         self._sources: tuple[object, ...] = (None,) * 4
+        self._view: ClusterView | None = None
 
     def node_of(self, topic: str) -> str:
         """Return the node that sends a topic's webhooks, or "" if it has no leader."""
@@ -101,8 +103,9 @@ class Targets:
         sources = (view.webhooks, view.groups, view.topics, view.accounts)
         if any(now is not then for now, then in zip(sources, self._sources, strict=True)):
             keys = (key for key in view.webhooks if self.node_of(key[0]) == self._fanout.me)
-            before, self._targets = self._targets, {key: self._target(key) for key in keys}
+            before, self._targets = self._targets, {key: self._current(key) for key in keys}
             self._sources = sources
+            self._view = view
             for key, target in self._targets.items():
                 if target.obstacle and (key not in before or not before[key].obstacle):
                     logger.warning("webhook %s/%s is blocked: %s", *key, target.obstacle)
@@ -152,6 +155,14 @@ class Targets:
                 continue
             found.append(kind.problem(f"webhook {group} of topic {topic} {text}", topic=topic))
         return found
+
+    def _current(self, key: Key) -> Target:
+        """Return a webhook's target. Deriving one decrypts its secrets, so it is kept if possible."""
+        view, then = self._metadata.view, self._view
+        if then is None or key not in self._targets or then.accounts is not view.accounts:
+            return self._target(key)
+        is_same = then.webhooks[key] is view.webhooks[key] and then.groups[key] is view.groups[key]
+        return self._targets[key] if is_same else self._target(key)
 
     def _target(self, key: Key) -> Target:
         view = self._metadata.view

@@ -7,8 +7,10 @@ it waits for can accept more, or an ack deadline passes.
 
 from __future__ import annotations
 
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final
 
 import trio
@@ -21,6 +23,7 @@ from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.group import Group, ignore
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.delivering.sender import Sender
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader
@@ -49,6 +52,8 @@ from chronosdb.wire.errors import ChronosError, Overloaded
 _READER_S: Final = 60.0
 #: Smaller backward steps of the clock do not adjust leases and retries.
 _STEP_MS: Final = 1000
+#: The agenda can end its turn after this many groups.
+_GROUPS_PER_CALL: Final = 16
 #: The modes that have a queue of their own.
 _QUEUES: Final[dict[str, type[GroupQueue]]] = {"keyed": KeyedQueue, "fair": FairQueue}
 
@@ -116,9 +121,14 @@ class Dispatcher:
         self._nursery: trio.Nursery | None = None
         self._committer = committer
         self.failures = FailureWriter(partition, committer)
-        expirer = Expirer(env.clock, agenda, self.opened)
         self.sender = Sender(
-            state, committer, events, counters, spawn=self._spawn, turn=self._turn, expirer=expirer
+            state,
+            committer,
+            events,
+            counters,
+            spawn=partial(self._spawn, self.wake),
+            turn=self._serve_now,
+            expirer=Expirer(env.clock, agenda, self.opened),
         )
         #: Called with a group that has a new queue, before any delivery from that.
         self.on_open: Callable[[Group], None] = lambda _group: None
@@ -149,6 +159,8 @@ class Dispatcher:
         self._was_suspended = False
         #: The groups that have members or leases. A turn visits no others.
         self._active: dict[str, Group] = {}
+        #: The names of those that the next turn serves, as an ordered set.
+        self._woken: OrderedDict[str, None] = OrderedDict()
         self._seen_ms = 0  # the previous clock reading
         self._stopping = False
         #: False when another node may be leading. Checked on every turn, because a paused process
@@ -188,7 +200,19 @@ class Dispatcher:
     def wake(self) -> None:
         """Make the dispatcher check for deliverable events."""
         if self._active:
+            for name in self._active:
+                self._woken[name] = None
             self._agenda.soon(self._turn)
+
+    def _wake_group(self, name: str) -> None:
+        if name in self._active:
+            self._woken[name] = None
+            self._agenda.soon(self._turn)
+
+    def _serve_now(self, group: Group) -> None:
+        self._woken[group.name] = None
+        self._woken.move_to_end(group.name, last=False)
+        self._turn()
 
     def open_group(self, name: str, policy: RetryPolicy, *, mode: str = "shared") -> None:
         """Start delivering to a consumer group that already exists in this partition.
@@ -205,7 +229,8 @@ class Dispatcher:
             # The retries may have been saved while a clock was ahead.
             if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
                 queue.set_back(peak_ms - now_ms, now_ms)
-            group = Group(self._host, name, saved, queue, self._reader(queue), policy, mode=mode)
+            host = self._host._replace(wake=partial(self._wake_group, name))
+            group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
             group.grace = Grace(group, self.grace_rules, self._led_ms)
@@ -241,7 +266,7 @@ class Dispatcher:
         group.set_policy(group.policy)
         if gate is not None:
             gate.attach(group.queue)
-        self.wake()
+        self._wake_group(name)
 
     def renew_group(self, name: str) -> None:
         """Restart delivery to a consumer group whose cursor was reset.
@@ -253,7 +278,7 @@ class Dispatcher:
             old.close()
             self.open_group(name, old.policy, mode=old.mode)
             self.steer(name, old.settings, old.gate)
-            self.set_members(name, old.members, joined=old.joined)
+            self.set_members(name, old.pool, joined=old.joined)
 
     def is_stale(self, name: str) -> bool:
         """Tell whether delivery still follows a group that has since been deleted or recreated."""
@@ -330,18 +355,18 @@ class Dispatcher:
             return False
         return group.queue.has_work(self._committer.end_position, self._env.clock.now_ms())
 
-    def set_members(self, name: str, members: Sequence[Member], *, joined: bool) -> None:
+    def set_members(self, name: str, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive a group's events from this partition.
 
         Removed consumers may still ack the events that they already have. `joined` is True if any
         member is connected to this node. Such a group stays open even if it is deleted meanwhile.
         """
         group = self.group(name)
-        group.set_members(members, joined=joined)
-        if members:
+        group.set_members(pool, joined=joined)
+        if pool.members:
             self._active[name] = group
         self._prefetcher.wake()
-        self.wake()
+        self._wake_group(name)
 
     def release(self, name: str, member: Member, *, orderly: bool = True) -> None:
         """Release a departed member's leases. If it did not unsubscribe, it may have crashed."""
@@ -425,15 +450,18 @@ class Dispatcher:
         now_ms = self._now_ms()
         if self._was_suspended:
             self._was_suspended = False
-            for group in self._active.values():
-                group.queue.allow_renewals(now_ms)
+            for resumed in self._active.values():
+                resumed.queue.allow_renewals(now_ms)
         try:
-            for group in list(self._active.values()):
-                if self._serve(group, now_ms):
+            for _ in range(min(len(self._woken), _GROUPS_PER_CALL)):
+                group = self._active.get(self._woken.popitem(last=False)[0])
+                if group is not None and self._serve(group, now_ms):
                     # The group used up its turn: move it to the back and let other tasks run.
-                    self._active[group.name] = self._active.pop(group.name)
+                    self._woken[group.name] = None
                     self._agenda.next_turn(self._turn)
                     break
+            if self._woken:
+                self._agenda.soon(self._turn)
         except CorruptRecord as error:
             self._on_corruption(error)
 
@@ -447,35 +475,36 @@ class Dispatcher:
             return True
         if group.gate is not None:
             group.gate.review()
-        if (len(group.members) > 1 or group.former) and queue.leased:
+        if (len(group.pool.members) > 1 or group.former) and queue.leased:
             self._reclaim(group, now_ms)
         else:
             group.reclaimer.due_ms = None
-        if not group.members and not queue.leased:
+        if not group.pool.members and not queue.leased:
             del self._active[group.name]
         elif (due_ms := queue.next_event_ms()) is not None:
-            self._agenda.at(due_ms, self._turn)
+            self._agenda.at(due_ms, group.host.wake)
         return False
 
     def _reclaim(self, group: Group, now_ms: int) -> None:
         """Ask busy members for their buffered events if other members have stayed idle."""
-        for member in group.reclaimer.due(group.members, now_ms):
+        for member in group.reclaimer.due(group.pool.idle(2), now_ms):
             if group.queue.in_flight(member.id):
                 member.reclaim(self._partition)
         if group.reclaimer.due_ms is None:
             group.wait_for_members()
         else:
-            self._agenda.at(group.reclaimer.due_ms, self._turn)
+            self._agenda.at(group.reclaimer.due_ms, group.host.wake)
 
-    def _reader(self, queue: GroupQueue) -> GroupReader:
+    def _reader(self, queue: GroupQueue, host: Host) -> GroupReader:
+        spawn = partial(self._spawn, host.wake)
         if isinstance(queue, LookAheadQueue):
-            return KeyedReader(self._events, self._prefetcher, self._spawn, queue)
-        return GroupReader(self._events, self._prefetcher, self._spawn, queue.cursor.low)
+            return KeyedReader(self._events, self._prefetcher, spawn, queue)
+        return GroupReader(self._events, self._prefetcher, spawn, queue.cursor.low)
 
-    def _spawn(self, read: Callable[[], Awaitable[None]]) -> None:
+    def _spawn(self, wake: Callable[[], None], read: Callable[[], Awaitable[None]]) -> None:
         async def read_and_wake() -> None:
             await read()
-            self.wake()
+            wake()
 
         self._start_read(read_and_wake)
 
@@ -494,7 +523,7 @@ class Dispatcher:
             return True
         end = self._committer.end_position
         groups = () if self._stopping or self._nursery is None else self._active.values()
-        return any(group.members and group.reader.keeps_up(end) for group in groups)
+        return any(group.pool.members and group.reader.keeps_up(end) for group in groups)
 
     def _now_ms(self) -> int:
         """Read the clock. If it stepped back, shift leases and retries to keep their durations."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
@@ -44,12 +44,12 @@ class FailureWriter:
         saved: GroupState,
         failures: Sequence[Failure],
         cause: Cause,
-        members: Iterable[Member],
+        members: Mapping[int, Member],
     ) -> None:
         """Queue the records, unless the disk or the write queue is full."""
         if not (failures and self.is_enabled() and self._committer.has_space()):
             return
-        by_id = {one.id: one for one in ([cause.member] if cause.member else members)}
+        by_id = {cause.member.id: cause.member} if cause.member else members
         alike = defaultdict[tuple[WorkerInfo | None, int], RunSet](RunSet)
         for failure in failures:
             member = by_id.get(failure.member)

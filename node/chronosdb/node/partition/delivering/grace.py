@@ -14,9 +14,10 @@ a later attempt.
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Final, NamedTuple, Protocol
 
 from chronosdb.node.partition.delivering.host import Host
@@ -34,6 +35,7 @@ RECONNECT_MS: Final = 500
 _SKEW_MS: Final = 1000
 #: Members that were lost at about the same time share a check of their deadlines.
 _TICK_MS: Final = 50
+_RELEASES_PER_CALL: Final = 16
 
 
 @dataclass(slots=True)
@@ -141,10 +143,15 @@ class Grace:
             self.admitted.add(member.id)
         return member.id in self.admitted
 
-    def greet(self, joined: Mapping[int, Member]) -> None:
-        """Ask the expected members for their leases. `joined` has this node's members by entry."""
-        for entry in sorted(joined.keys() & (self._awaited | self._absent.keys())):
-            member = joined[entry]
+    def is_admitting(self, member: Member) -> bool:
+        """Tell whether a member only has to wait for its record or its report."""
+        return member.id in self._members and member.entry in self._roster.entries
+
+    def greet(self, members: Iterable[Member]) -> None:
+        """Ask those that are expected among some members of this node for their leases."""
+        for member in members if self._awaited or self._absent else ():
+            if (entry := member.entry) not in self._awaited and entry not in self._absent:
+                continue
             if (absence := self._absent.get(entry)) and member.id not in self._answered:
                 until_ms = self._host.monotonic_ms() + self._rules.grace_ms
                 self._absent[entry] = absence._replace(until_ms=until_ms)
@@ -264,9 +271,14 @@ class Grace:
 
     def _check_deadlines(self) -> None:
         now_ms = self._host.monotonic_ms()
-        for entry in [entry for entry, one in self._absent.items() if one.until_ms <= now_ms]:
+        overdue = (entry for entry, one in self._absent.items() if one.until_ms <= now_ms)
+        entries = list(islice(overdue, _RELEASES_PER_CALL))
+        for entry in entries:
             for connection in self._absent.pop(entry).connections:
                 self._release(connection, orderly=False)
+        if len(entries) == _RELEASES_PER_CALL:
+            self._host.agenda.soon(self._check_deadlines)
+            return
         if self._until_ms <= now_ms:
             while self._awaited:
                 self._remove_if_unused(self._awaited.pop())

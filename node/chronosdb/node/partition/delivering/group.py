@@ -17,6 +17,7 @@ from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import Grace
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Reclaimer
+from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.reading.group_reader import GroupReader
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
@@ -31,6 +32,8 @@ from chronosdb.sched import (
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
 
+#: The most members whose admission one turn begins.
+_ADMISSIONS: Final = 64
 #: Failed deliveries in one RETRY record.
 _RETRY_ROWS: Final = 4096
 #: The time that a lease has left, at least, when its transaction starts to be written.
@@ -60,7 +63,9 @@ class Group:
     #: None unless the group is paused or limited.
     gate: Gate | None = None
     #: The members that receive this partition; at most one in an ordered group.
-    members: list[Member] = field(default_factory=list)
+    pool: Pool = field(default_factory=Pool)
+    #: In an ordered group, the member that `pool` last had.
+    owner: Member | None = None
     #: Cooperative members that lost this partition while they held leases. Deliveries wait for
     #: those leases to end, or the new member would overtake their events. The same goes for an
     #: ordered group's member that was asked to empty its buffer.
@@ -69,7 +74,6 @@ class Group:
     joined: bool = False
     #: The latest SETTLE proposal per reason. More positions can be added while it is open.
     settling: dict[SettleReason, SettleProposal] = field(default_factory=dict)
-    turn: int = 0
     #: The positions below this that compaction has removed are settled.
     gapless: int = 0
     #: Whether its members may hold deliveries from an earlier leader.
@@ -94,6 +98,8 @@ class Group:
     def close(self, *, moves: bool = False) -> None:
         """Free what the group holds outside itself. `moves`: another leader takes over."""
         self.grace.close()
+        self.pool.forget(self.host.wake)
+        self.host.agenda.cancel(self.host.wake)
         self.reader.release()
         if self.gate is not None:
             self.gate.detach(self.queue, moves=moves)
@@ -105,21 +111,19 @@ class Group:
                 return None
             self.former.clear()
         grace = self.grace
-        if len(self.members) == 1:
-            member = self.members[0]
+        if (member := self.pool.sole) is not None:
             if member.capacity() > 0 and (member.id in grace.admitted or grace.admit(member)):
                 return member
             return None
-        for only_idle in (True, False):
-            for _ in range(len(self.members)):
-                self.turn = (self.turn + 1) % len(self.members)
-                member = self.members[self.turn]
-                if (
-                    (member.idle or not only_idle)
-                    and member.capacity() > 0
-                    and (member.id in grace.admitted or grace.admit(member))
-                ):
-                    return member
+        newcomers = 0
+        for member in self.pool.candidates():
+            if member.id in grace.admitted:
+                return member
+            newcomers += not grace.is_admitting(member)
+            if grace.admit(member):
+                return member
+            if newcomers == _ADMISSIONS:
+                break  # Their record will wake the group.
         return None
 
     def wait_for_members(self, *, served: bool = False) -> None:
@@ -127,8 +131,7 @@ class Group:
         if served and self.mode == "fair":
             self.host.wake()  # The next turn queues up for the members, behind the other partitions.
             return
-        for member in self.members:
-            member.when_ready(self.host.wake)
+        self.pool.when_ready(self.host.wake)
 
     def send(self, member: Member, frame: Deliver, count: int) -> None:
         """Send a frame of `count` events, marking those that may have crashed a consumer."""
@@ -137,23 +140,28 @@ class Group:
             if any(levels):
                 frame = DeliverSuspects.of(frame, levels)
         member.deliver(frame, count)
+        if self.pool.sole is None:
+            self.pool.end_turn(member)
         if self.gate is not None:
             self.gate.spend(self.queue, count)
         self.reclaimer.add(member)
 
-    def set_members(self, members: Sequence[Member], *, joined: bool) -> None:
+    def set_members(self, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive this partition; see `Dispatcher.set_members`."""
-        present = {member.id for member in members}
         self.former = [
             one
-            for one in ((*self.former, *self.members) if self.mode == "ordered" else ())
-            if one.cooperative and one.id not in present and self.queue.in_flight(one.id)
+            for one in (*self.former, self.owner)
+            if one and one.cooperative and one is not pool.sole and self.queue.in_flight(one.id)
         ]
         for member in self.former:
             member.reclaim(self.host.partition)
-        self.members, self.joined = list(members), joined
-        self.queue.present = present
-        if not members:
+        if pool is not self.pool:
+            self.pool.forget(self.host.wake)
+        self.pool = pool
+        self.owner = pool.sole if self.mode == "ordered" else None
+        self.joined = joined
+        self.queue.present = pool.members
+        if not pool.members:
             self.reader.release()
 
     def resume(self, member: Member, runs: Iterable[Run], attempt: int, since_ms: int) -> None:
@@ -164,7 +172,7 @@ class Group:
     def resumed(self, member: Member) -> None:
         """Let a member's resumed leases count for the group's order and limits."""
         member.begin_lease(self.queue.policy.ack_timeout_ms)
-        if self.mode == "ordered" and member not in (*self.members, *self.former):
+        if self.mode == "ordered" and member not in (self.owner, *self.former):
             self.former.append(member)
         if self.gate is not None:
             self.gate.attach(self.queue)
@@ -172,7 +180,7 @@ class Group:
 
     def empty_buffers(self) -> None:
         """Ask the members to return the events that no handler has started."""
-        for member in self.members:
+        for member in self.pool.members.values():
             held = self.queue.in_flight(member.id) if member.cooperative else 0
             for _ in range(held.bit_length()):  # Each request returns half of the buffer.
                 member.reclaim(self.host.partition)
@@ -342,7 +350,7 @@ class Group:
         if started:
             self.resume(member, runs, attempt, since_ms)
         deadline_ms = self.host.now_ms() + extend_ms
-        if not started and member not in self.members:
+        if not started and member.id not in self.pool.members:
             raise LeaseLost(
                 f"partition {self.host.partition} has moved to another member of {self.name!r}"
             )
@@ -415,7 +423,7 @@ class Group:
         """Write RETRY records for failed deliveries; dead-letter those with no attempts left."""
         host = self.host
         error = cause.error if host.failures.is_enabled() else None
-        host.failures.write(self.name, self.saved, failures, cause, self.members)
+        host.failures.write(self.name, self.saved, failures, cause, self.pool.members)
         rows = [
             RetryRow(f.position, f.retry.attempt, f.retry.due_ms, f.retry.failures)
             for f in failures

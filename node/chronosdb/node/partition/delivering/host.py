@@ -24,7 +24,7 @@ class Host(NamedTuple):
     clock_ms: Callable[[], int]
     #: Returns a random number in [0, 1), for jitter.
     unit: Callable[[], float]
-    #: Gives the dispatcher a turn.
+    #: Gives the group a turn. Only this differs between the groups.
     wake: Callable[[], None]
     on_dead_letters: Callable[[Sequence[DeadLetter]], None]
     #: Returns the parts of a range of positions that no group receives, durably or very soon.

@@ -34,6 +34,10 @@ class Member(Protocol):
     cooperative: bool = False
     #: Whether the client has reported a free handler since its last delivery.
     idle: bool = False
+    #: Its pool's callback for when it gains capacity or becomes idle.
+    on_ready: Callable[[Member], None] | None = None
+    #: Whether its capacity must be asked for each event instead.
+    is_polled: bool = False
     #: Stands for it on a group's roster, also after a reconnect and on other nodes.
     entry: int = LEGACY
     #: The monotonic time at which it joined, if it had no events then.
@@ -51,10 +55,6 @@ class Member(Protocol):
 
     def capacity(self) -> int:
         """Return how many events the member can accept now."""
-        ...
-
-    def when_ready(self, wake: Callable[[], None]) -> None:
-        """Call `wake` once, when the member next gains capacity or becomes idle."""
         ...
 
     def begin_lease(self, ack_timeout_ms: int) -> int:
@@ -88,15 +88,14 @@ class Reclaimer:
         """Forget a member that left the group."""
         self._holders.pop(member.id, None)
 
-    def due(self, members: Sequence[Member], now_ms: int) -> list[Member]:
-        """Return the members to ask now, given the `members` that could take their events."""
-        if not self._holders or not any(one.idle and one.capacity() for one in members):
+    def due(self, idle: list[Member], now_ms: int) -> list[Member]:
+        """Return the members to ask now, given up to two `idle` ones that could take their events."""
+        if not self._holders or not idle:
             self.due_ms = None
         elif self.due_ms is None or self.due_ms > now_ms + _RECLAIM_AFTER_MS:  # A clock step.
             self.due_ms = now_ms + _RECLAIM_AFTER_MS
         elif self.due_ms <= now_ms:
             holders, self._holders, self.due_ms = self._holders, {}, None
             # A member that reported being idle may have had a delivery in transit.
-            idle = [one for one in members if one.idle]
             return [member for member in holders.values() if idle != [member]]
         return []

@@ -46,7 +46,7 @@ _stop_of: Final = attrgetter("stop")
 
 
 class Sender:
-    """Sends one partition's events. `turn` is the dispatcher's, for a gate to resume it."""
+    """Sends one partition's events. `turn` serves a group at once, for its gate."""
 
     def __init__(
         self,
@@ -56,7 +56,7 @@ class Sender:
         counters: Counters,
         *,
         spawn: Spawn,
-        turn: Callable[[], None],
+        turn: Callable[[Group], None],
         expirer: Expirer,
     ) -> None:
         self._state = state
@@ -75,7 +75,7 @@ class Sender:
         Return True if sending stopped early to give other groups a turn.
         """
         end = self._ready_end(group)
-        taken, step = 0, _SOLE_STEP if len(group.members) == 1 else _STEP
+        taken, step = 0, _STEP if group.pool.sole is None else _SOLE_STEP
         while not group.is_sweeping and group.queue.has_work(end, now_ms):
             member = None if group.reader.waiting else group.next_member()
             if member is None:
@@ -92,7 +92,6 @@ class Sender:
             upto = sum(map(_stop_of, grants)) - sum(map(_start_of, grants))
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now_ms)
-                group.turn -= 1  # The member keeps its turn.
                 return False
             frames = deliveries(
                 loaded,
@@ -132,12 +131,11 @@ class Sender:
         gate = group.gate
         assert gate is not None
         unsent = group.queue.lag(self._committer.end_position) - group.queue.leased
-        if not (admitted := gate.admit(group.queue, max(1, min(limit, unsent)), self._turn)):
-            group.turn -= 1  # The member keeps its turn.
-            if gate.paused:
-                group.reader.release()
+        admitted = gate.admit(group.queue, max(1, min(limit, unsent)), partial(self._turn, group))
+        if gate.paused:
+            group.reader.release()
         # A part for each member, so that one does not buffer the events that others could start.
-        return -(-admitted // len(group.members))
+        return -(-admitted // len(group.pool.members))
 
     def _ready_end(self, group: Group) -> int:
         """Return the position at which a group's deliveries must stop for now."""
@@ -148,7 +146,7 @@ class Sender:
         end = self._skip_compacted(group, end) if group.gapless < self._state.kept.end else end
         if (
             isinstance(reader := group.reader, KeyedReader)
-            and group.members
+            and group.pool.members
             and reader.read_keys(self._state.first_position, end)
         ):
             group.host.wake()  # A later turn reads more keys.

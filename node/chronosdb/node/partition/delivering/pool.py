@@ -1,0 +1,93 @@
+"""The members among which some partitions share a group's events. No operation visits them all."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator
+from itertools import chain, islice
+
+from chronosdb.node.partition.delivering.members import Member
+
+
+class Pool:
+    """All of a group's members on this node or, in an ordered group, one of them."""
+
+    def __init__(self, members: Iterable[Member] = ()) -> None:
+        #: By id.
+        self.members: dict[int, Member] = {}
+        #: The only member, if there is exactly one. Turns are not tracked then.
+        self.sole: Member | None = None
+        #: The members in the order of their turns, and the idle ones among them. Invariant: a
+        #: member that has capacity is listed. Others are dropped when they come up.
+        self._ready: OrderedDict[int, Member] = OrderedDict()
+        self._idle: OrderedDict[int, Member] = OrderedDict()
+        #: The dispatchers that wait for a member, as an ordered set.
+        self._waiting: dict[Callable[[], None], None] = {}
+        for member in members:
+            self.add(member)
+
+    def add(self, member: Member) -> None:
+        """Add a member, which calls `offer` from now on."""
+        former, self.sole = self.sole, None if self.members else member
+        self.members[member.id] = member
+        member.on_ready = self.offer
+        self.offer(member)
+        if former is not None:
+            self.offer(former)
+
+    def remove(self, member: Member) -> None:
+        """Remove a member that has left its group."""
+        member.on_ready = None
+        del self.members[member.id]
+        self._ready.pop(member.id, None)
+        self._idle.pop(member.id, None)
+        self.sole = next(iter(self.members.values())) if len(self.members) == 1 else None
+
+    def offer(self, member: Member) -> None:
+        """Note that a member may have gained capacity or become idle."""
+        if self.sole is None:
+            self._ready[member.id] = member
+            if member.idle:
+                self._idle[member.id] = member
+        if self._waiting:
+            waiting, self._waiting = self._waiting, {}
+            for wake in waiting:
+                wake()
+
+    def when_ready(self, wake: Callable[[], None]) -> None:
+        """Call `wake` once, at the next `offer`."""
+        self._waiting[wake] = None
+
+    def forget(self, wake: Callable[[], None]) -> None:
+        """Undo `when_ready`."""
+        self._waiting.pop(wake, None)
+
+    def candidates(self) -> Iterator[Member]:
+        """Yield the members that have capacity: first the idle ones, and then all in turn."""
+        return chain(_able(self._idle, only_idle=True), _able(self._ready, only_idle=False))
+
+    def idle(self, limit: int) -> list[Member]:
+        """Return up to `limit` idle members that have capacity."""
+        if (sole := self.sole) is not None:
+            return [sole] if sole.idle and sole.capacity() > 0 else []
+        return list(islice(_able(self._idle, only_idle=True), limit))
+
+    def end_turn(self, member: Member) -> None:
+        """Move a member that was sent events behind the others."""
+        self._idle.pop(member.id, None)
+        if member.id in self._ready:
+            self._ready.move_to_end(member.id)
+
+
+def _able(queue: OrderedDict[int, Member], *, only_idle: bool) -> Iterator[Member]:
+    """Yield a queue's members that have capacity, and drop the others that come before them."""
+    kept = 0
+    while batch := list(islice(queue.values(), kept, 2 * kept + 1)):
+        for member in batch:
+            if (member.idle or not only_idle) and member.capacity() > 0:
+                kept += 1
+                yield member
+            elif member.is_polled:
+                kept += 1
+            else:
+                del queue[member.id]

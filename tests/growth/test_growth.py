@@ -1,0 +1,14 @@
+"""With ten times as many of anything, the cost of each at most doubles."""
+
+import pytest
+
+from tests.growth.measuring import GROWTH_MAX, growth
+from tests.growth.table import ROWS
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("share", [10, pytest.param(2, marks=pytest.mark.soak)])
+@pytest.mark.parametrize("name", ROWS)
+def test_the_cost_of_an_item_does_not_grow_with_their_number(name, share):
+    found = growth(name, ROWS[name][1] // share // 10 * 10)
+    assert {phase: one for phase, one in found.items() if one[0] > GROWTH_MAX} == {}
