@@ -42,11 +42,13 @@ def test_every_group_checks_free_space_where_none_is_reserved(fallocate, tmp_pat
         pytest.param((10, 0, 240), (0, 0, 0), 10_000, id="user"),
         pytest.param((10, 0, 240), (10, 1, 24), 1000, id="soft limit of the group"),
         pytest.param((10, 1, 2000), (0, 0, 0), 0, id="exceeded"),
+        pytest.param((0, 0, 0, 50, 0, 48), (0, 0, 0), 256 * 1024, id="two inodes"),
     ],
 )
 def test_free_space_ends_at_the_quota(user, group, left, tmp_path, monkeypatch):
     def syscall(_number, _fd, command, _owner, result):
-        struct.pack_into("3Q", result, 0, *{0x80000700: user, 0x80000701: group}[command.value])
+        fields = {0x80000700: user, 0x80000701: group}[command.value]
+        struct.pack_into(f"{len(fields)}Q", result, 0, *fields)
 
     monkeypatch.setattr(quota, "_LIBC", SimpleNamespace(syscall=syscall))
     monkeypatch.setattr(os_disk, "quotas_in_use", lambda: True)
@@ -89,3 +91,13 @@ def test_a_forbidden_quota_call_is_reported_once(monkeypatch, caplog):
     monkeypatch.setattr(quota, "_LIBC", SimpleNamespace(syscall=forbidden))
     assert quota.quotas_left(0) == []
     assert caplog.text.count("quotactl_fd") == 1
+
+
+@pytest.mark.parametrize(
+    ("inodes", "free", "left"), [(9000, 0, 0), (9000, 5000, 2**40), (0, 0, 2**40)]
+)
+def test_a_volume_without_free_inodes_is_full(inodes, free, left, monkeypatch):
+    stats = SimpleNamespace(f_bavail=2**28, f_frsize=4096, f_files=inodes, f_favail=free)
+    monkeypatch.setattr(os, "statvfs", lambda _path: stats)
+    monkeypatch.setattr(os_disk, "quotas_in_use", lambda: False)
+    assert OsDisk().free_bytes("/") == left

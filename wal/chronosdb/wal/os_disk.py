@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, final
 
 from chronosdb.wal.disk import BLOCK_BYTES, full_disk_is_clean, replace_file
 from chronosdb.wal.errors import Locked
-from chronosdb.wal.quota import quotas_in_use, quotas_left
+from chronosdb.wal.quota import inodes_left, quotas_in_use, quotas_left
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
@@ -163,9 +163,9 @@ class OsDisk:
             os.close(fd)
 
     def free_bytes(self, path: str) -> int:
-        """Return the bytes available to an unprivileged process, within its quota."""
+        """Return the bytes available to an unprivileged process, within its inodes and quota."""
         stats = os.statvfs(path)
-        free = stats.f_bavail * stats.f_frsize
+        free = min([stats.f_bavail * stats.f_frsize, *inodes_left(stats.f_files, stats.f_favail)])
         if quotas_in_use():
             with suppress(OSError):
                 fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)

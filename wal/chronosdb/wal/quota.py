@@ -1,4 +1,4 @@
-"""Disk quotas of users and groups on Linux, which statvfs(3) leaves out; see quotactl(2)."""
+"""Limits on disk space besides a volume's bytes: inodes, and quotas on Linux; see quotactl(2)."""
 
 from __future__ import annotations
 
@@ -18,8 +18,11 @@ logger = logging.getLogger(__name__)
 _SYSCALL: Final = 443
 _GET_QUOTA: Final = 0x800007
 _USER, _GROUP = 0, 1
-#: struct if_dqblk: the hard and soft limits in blocks, the bytes in use, and fields not read here.
-_QUOTA: Final = struct.Struct("=3Q48x")
+#: struct if_dqblk: the hard and soft limits in blocks, the bytes in use, and the same for inodes.
+_QUOTA: Final = struct.Struct("=6Q24x")
+#: Once few inodes are left, each counts as this much space. The default reserve thus holds 256.
+_FEW_INODES: Final = 4096
+_INODE_BYTES: Final = 128 * 1024
 _BLOCK_BYTES: Final = 1024
 _LIBC: Final = ctypes.CDLL(None, use_errno=True)
 _MOUNTS: Final = Path("/proc/self/mounts")
@@ -37,6 +40,14 @@ def quotas_in_use() -> bool:
         return False
 
 
+def inodes_left(limit: int, free: int) -> list[int]:
+    """Express a shortage of inodes in bytes, so that it is handled like any other full disk.
+
+    The result is empty if there is no shortage. A `limit` of 0 means none, as on Btrfs.
+    """
+    return [max(free, 0) * _INODE_BYTES] if limit and free < _FEW_INODES else []
+
+
 def quotas_left(fd: int) -> list[int]:
     """Return the bytes left under each user or group quota on the file system of `fd`."""
     left = []
@@ -46,9 +57,11 @@ def quotas_left(fd: int) -> list[int]:
         arguments = map(ctypes.c_ulong, (_SYSCALL, fd, _GET_QUOTA << 8 | kind, owner))
         if _LIBC.syscall(*arguments, result) and ctypes.get_errno() == errno.EPERM:
             _warn_of_filter()
-        hard, soft, used = _QUOTA.unpack(result.raw)
+        hard, soft, used, *inode_limits, inodes = _QUOTA.unpack(result.raw)
         # A soft limit turns hard when its grace period ends.
         left += [max(limit * _BLOCK_BYTES - used, 0) for limit in (hard, soft) if limit]
+        for limit in inode_limits:
+            left += inodes_left(limit, limit - inodes)
     return left
 
 

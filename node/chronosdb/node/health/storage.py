@@ -88,6 +88,7 @@ class StorageCheck:
             message = (
                 f"the disk is full: {format_bytes(free)} free, and disk_reserve is"
                 f" {format_bytes(reserve)}; enlarge the volume, set a retention or delete topics"
+                " (if `df` shows room, check `df -i` and quotas)"
             )
             return [ProblemKind.DISK_FULL.problem(message)]
         sizes, pacer = Counter[str](), Pacer()
