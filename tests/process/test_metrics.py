@@ -115,6 +115,7 @@ async def test_metrics_match_the_workload_and_the_documentation(start_node: Star
     assert of_topic(page, "deliveries_settled_total", reason="acked") == 3
     assert of_topic(page, "deliveries_settled_total", reason="dead_lettered") == 1
     assert of_topic(page, "group_lag_events") == 0
+    assert of_topic(page, "consumer_group_lag_seconds", group="g") == 0
     assert page["chronosdb_wal_fsync_seconds_count", frozenset()] > 4
     await until_the_loop_was_measured(address)
 

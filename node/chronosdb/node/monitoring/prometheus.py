@@ -26,6 +26,7 @@ from prometheus_client.metrics_core import (
 from prometheus_client.registry import Collector
 
 from chronosdb.node.broker.broker import Broker
+from chronosdb.node.monitoring.group_lag import group_metrics
 from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.monitoring.readings import Reading, Traffic, combined, read_topics
@@ -182,12 +183,13 @@ class PrometheusExporter:
         for collector in (ProcessCollector, PlatformCollector, GCCollector):
             collector(registry=self._process)
 
-    async def scrape(self, is_visible: Callable[[str], bool] = lambda _topic: True) -> bytes:
-        """Render the metrics of the node, and of the topics that `is_visible` accepts."""
+    async def scrape(self, is_visible: Callable[..., bool] = lambda *_names: True) -> bytes:
+        """Render the node's metrics. `is_visible` takes a topic, or a topic and a group."""
         async with self._lock:
             topics = await read_topics(self._broker, self._env.clock.now_ms())
             topics = [reading for reading in topics if is_visible(reading.topic)]
             node = [
+                *map(_family, await group_metrics(self._env, self._broker, topics, is_visible)),
                 *_disk_families(self._broker.node_counters.disk),
                 _info("build", "The running ChronosDB version.", {"version": self._version}),
                 *_traffic(self._traffic()),

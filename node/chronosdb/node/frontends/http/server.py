@@ -146,8 +146,9 @@ async def _scrape(
     except Overloaded as error:
         return 429, TEXT, error.message.encode()
 
-    def is_visible(topic: str) -> bool:
-        describe = Permission(Action.DESCRIBE, Resource(Kind.TOPIC, topic))
+    def is_visible(topic: str, group: str = "") -> bool:
+        resource = Resource(Kind.GROUP if group else Kind.TOPIC, topic, group)
+        describe = Permission(Action.DESCRIBE, resource)
         return session.policy.allows(session.principal, describe)
 
     with closing(session):
