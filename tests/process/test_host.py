@@ -1,17 +1,20 @@
 """Host conditions: low disk space, few file descriptors, host names and dual-stack IP."""
 
+import fcntl
 import json
+import os
 import resource
 import shutil
 import socket
 import subprocess
 import sys
 from contextlib import AsyncExitStack
+from pathlib import Path
 
 import pytest
 import trio
 
-from chronosdb.client import ConnectionLost, connect
+from chronosdb.client import ConnectionLost, connect, sync
 from chronosdb.node.commands.demo import node_process
 from chronosdb.node.workers import process
 from tests.node.health.test_problems import alerting
@@ -94,3 +97,28 @@ def test_the_ipv6_wildcard_accepts_both_ip_versions_on_every_port():
 def test_the_systemd_unit_pulls_in_the_network_that_it_waits_for():
     unit = read("configs/systemd/chronosdb.service")
     assert "Wants=network-online.target\nAfter=network-online.target" in unit
+
+
+def test_a_node_whose_log_is_not_read_serves_stops_and_writes_it_at_the_next_start(tmp_path):
+    program = Path(sys.executable).with_name("chronos-node")
+    command = [program, "--data-dir", tmp_path, "--listen", "127.0.0.1:0", "--http", "off"]
+
+    def serve_and_stop(stderr):
+        with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=stderr, text=True) as node:
+            try:
+                with sync.connect(node.stdout.readline().split()[-1]) as db:
+                    db.create_topic(TOPIC)
+                    db.publish(TOPIC, b"x")
+                node.terminate()
+                log = node.communicate(timeout=30)[1]
+            finally:
+                node.kill()
+        assert node.returncode == 0
+        return log
+
+    out, into = os.pipe()
+    with os.fdopen(out), os.fdopen(into, "wb", 0) as full:
+        full.write(bytes(fcntl.fcntl(into, fcntl.F_GETPIPE_SZ)))
+        serve_and_stop(full)
+    assert serve_and_stop(subprocess.PIPE).count("stopping on SIGTERM") == 2
+    assert not (tmp_path / "unwritten-log").exists()

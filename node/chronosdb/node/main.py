@@ -12,6 +12,7 @@ import logging
 import os
 import signal
 import sys
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any, Protocol
@@ -24,10 +25,10 @@ from chronosdb.client.runtime.standard_streams import open_closed_streams
 from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, ConfigError, node_command
 from chronosdb.node.datadir.worker_identity import has_workers_identity
+from chronosdb.node.monitoring import log_output
 from chronosdb.node.partition.views.state import UnknownRecord
 from chronosdb.node.peers.peers import RemovedFromCluster
 from chronosdb.node.runtime import driver, gc_tuning, open_files
-from chronosdb.node.runtime.log_format import JsonLines, TextLines
 from chronosdb.node.runtime.systemd import Notifier
 from chronosdb.node.runtime.threads import shorten_switch_interval
 from chronosdb.node.workers.process import WorkerFailed
@@ -90,29 +91,35 @@ def run_service(
 
     `worker` is the worker process's name. It labels log lines, since workers share standard error.
     """
-    _set_up_logging(config, worker)
     faulthandler.enable()  # Print a traceback if native code crashes.
     if config.tls_cert:
         # Renewal hooks send SIGHUP by convention. The node notices changed files by itself.
         signal.signal(signal.SIGHUP, signal.SIG_IGN)
-    open_files.raise_limit()
     gc_tuning.collect_rarely()
     gc_tuning.share_one_arena()
     shorten_switch_interval()
-    try:
-        with _record_signals() as early:
-            driver.run(lambda: _run(make, announcement, early))
-    except BaseException as error:  # Unexpected errors are re-raised.
-        leaves = list(leaf_exceptions(error))
-        if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in leaves):
-            raise
-        for leaf in leaves:
-            cause = f" ({leaf.__cause__})" if leaf.__cause__ is not None else ""
-            prefix = f"{worker}: " if worker else ""
-            click.echo(f"chronos-node: {prefix}error: {leaf}{cause}", err=True)
-            for note in getattr(leaf, "__notes__", ()):
-                click.echo(note, err=True)
-        sys.exit(2 if all(isinstance(leaf, ConfigError) for leaf in leaves) else 1)
+    with log_output.to_standard_error(config, worker) as log:
+        open_files.raise_limit()
+        try:
+            with _record_signals() as early:
+                driver.run(lambda: _run(make, announcement, early))
+        except Exception as error:  # noqa: BLE001 - Python's own report would block on a full pipe
+            log.write("\n".join(_last_words(error, worker)))
+            leaves = leaf_exceptions(error)
+            sys.exit(2 if all(isinstance(leaf, ConfigError) for leaf in leaves) else 1)
+    gc_tuning.freeze_heap()  # The collections at exit would take seconds with many partitions.
+
+
+def _last_words(error: Exception, worker: str) -> Iterator[str]:
+    leaves = list(leaf_exceptions(error))
+    if not all(isinstance(leaf, _EXPECTED_ERRORS) for leaf in leaves):
+        yield "".join(traceback.format_exception(error)).rstrip()
+        return
+    for leaf in leaves:
+        cause = f" ({leaf.__cause__})" if leaf.__cause__ is not None else ""
+        prefix = f"{worker}: " if worker else ""
+        yield f"chronos-node: {prefix}error: {leaf}{cause}"
+        yield from getattr(leaf, "__notes__", ())
 
 
 @contextmanager
@@ -186,11 +193,3 @@ class _Announcement:
         assert value is not None
         gc_tuning.freeze_heap()
         click.echo(f"chronos-node {value.name} ready on {value.address}")
-
-
-def _set_up_logging(config: Config, worker: str) -> None:
-    handler = logging.StreamHandler(sys.stderr)
-    handler.setFormatter(JsonLines(worker) if config.log_format == "json" else TextLines(worker))
-    logging.basicConfig(level=config.log_level.upper(), handlers=[handler])
-    # PySyncObj logs internal details; the node logs the relevant events itself.
-    logging.getLogger("pysyncobj").setLevel(logging.ERROR)

@@ -23,6 +23,7 @@ from chronosdb.client.cli.context import App
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.log_queue import stderr_handler
 from chronosdb.client.worker.consumer import log
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.wire.text import printable
@@ -133,7 +134,7 @@ class WorkerProcess:
 
 def configure_logging(app: App, options: Options) -> None:
     """Log to stderr, unless the application has configured logging."""
-    handler = logging.StreamHandler()
+    handler = stderr_handler()
     handler.setFormatter(_Formatter(json=app.json))
     logging.basicConfig(level=options.log_level.upper(), handlers=[handler])
 

@@ -9,12 +9,13 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from typing import Final
 
+from chronosdb.client.runtime.log_queue import AUDIT_LOGGER
 from chronosdb.node.api.access import Principal
 from chronosdb.node.api.auth.rate_limiter import RateLimiter
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.wire.errors import ChronosError
 
-logger = logging.getLogger("chronosdb.audit")
+logger = logging.getLogger(AUDIT_LOGGER)
 logger.setLevel(logging.INFO)  # The `log_level` setting must not hide audit records.
 
 #: Each user and address may log 10 refusals per second, after a burst of 200.
