@@ -22,17 +22,20 @@ from bench.pieces import (
     bullmq,
     burst,
     celery,
+    churn,
     compaction,
     connections,
     dashboard,
     drain,
     failover,
+    fleet,
     handlers,
     idle,
     kafka,
     keys,
     latency,
     lateness,
+    limits,
     partitions,
     pending,
     production,
@@ -79,6 +82,9 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "scale": scale.piece,
     "rebalance": rebalance.piece,
     "connections": connections.piece,
+    "fleet": fleet.piece,
+    "limits": limits.piece,
+    "churn": churn.piece,
     "bullmq": bullmq.piece,
     "celery": celery.piece,
 }
@@ -86,7 +92,17 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
 #: Pieces that need another system, and are recorded with the comparison.
 _COMPARISONS: Final = ("bullmq", "celery")
 #: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
-_EXPLICIT_ONLY: Final = ("idle", "failover", "scale", "rebalance", "connections", *_COMPARISONS)
+_EXPLICIT_ONLY: Final = (
+    "idle",
+    "failover",
+    "scale",
+    "rebalance",
+    "connections",
+    "fleet",
+    "limits",
+    "churn",
+    *_COMPARISONS,
+)
 
 #: Help text for each piece parameter. Option defaults come from the piece's signature.
 _HELP: Final = {
@@ -98,6 +114,7 @@ _HELP: Final = {
     "topics": "Number of topics.",
     "groups": "Number of consumer groups.",
     "count": "Number of partitions, workers, connections, keys or stored events.",
+    "percent": "How much of each limit to use.",
     "members": "Group members per client.",
     "others": "Other events that are pending in the cold cases.",
 }

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import selectors
 import subprocess
 import sys
@@ -115,6 +116,10 @@ class NodeProcess:
     def peak_rss_bytes(self) -> int:
         """Return the most memory that was resident since the start."""
         return resident_bytes(self.pid, "VmHWM")
+
+    def open_files(self) -> int:
+        """Return the number of the node's files and connections."""
+        return len(os.listdir(f"/proc/{self.pid}/fd"))  # noqa: PTH208 - paths are slow to build
 
     def io_counters(self) -> dict[str, int]:
         """Return the counters of /proc/PID/io by name."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import resource
 import socket
 import time
 from collections.abc import Sequence
@@ -17,6 +16,7 @@ from bench.errors import BenchError
 from bench.lab import Lab
 from bench.node_process import NodeProcess
 from bench.quantiles import spread
+from bench.raw_client import allow_connections
 from chronosdb.client import connect
 from chronosdb.wire import Role, Session
 from chronosdb.wire.limits import PROTOCOL_VERSION
@@ -25,8 +25,6 @@ from chronosdb.wire.messages import Hello
 TOPIC: Final = "orders"
 #: Before the handshake, this many connections send one byte of it per second.
 SLOW: Final = 100
-#: File descriptors for uses other than the idle connections.
-_SPARE_FILES: Final = 200
 _IN_A_BURST: Final = 500
 
 
@@ -44,10 +42,7 @@ def piece(count: int = 10_000, seconds: float = 5.0) -> Piece:
 
 
 def _measure(count: int, seconds: float, lab: Lab, *, greeted: bool) -> Figures:
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    if hard < count + _SPARE_FILES:
-        raise BenchError(f"`ulimit -Hn` is {hard}: raise it, or lower --count")
-    resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
+    allow_connections(count)
     options = [f"--max-connections={count + 10}", "--handshake-timeout=1h", "--idle-timeout=1d"]
     with lab.home() as home, NodeProcess(home, options) as node:
         lab.run_here(_publish, node, 1)
