@@ -7,7 +7,9 @@ one turn. Unlike in a keyed group, several events of a key can be leased at once
 from __future__ import annotations
 
 import struct
+import weakref
 from collections import OrderedDict
+from functools import partial
 from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
@@ -40,6 +42,7 @@ class FairQueue(LookAheadQueue):
     """
 
     __slots__ = (
+        "__weakref__",
         "_must_sort",
         "_owners",
         "_retry_turns",
@@ -60,7 +63,7 @@ class FairQueue(LookAheadQueue):
         self._retry_turns: OrderedDict[bytes, bytearray] = OrderedDict()
         # The keys of the unsettled events that were delivered.
         self._owners: dict[int, bytes] = {}
-        self._retries.on_due = self._list_retries
+        self._retries.on_due = partial(FairQueue._list_retries, weakref.proxy(self))
         # Events that had their turn, but were put back unhandled. They go first: in the order of
         # their turns if they were never sent, and else in position order, which is that of each key.
         # The next is last: an empty list is far smaller than an empty deque.

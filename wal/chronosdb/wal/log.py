@@ -533,6 +533,7 @@ class Log(ReadableLog):
             if segment is not None:
                 segment.close()
             self._reader.close()
+            self.on_synced = None  # It may refer to this log.
 
     def _segment_at(self, lsn: int) -> tuple[SegmentHeader, int]:
         """Return the header and the end of the segment that holds `lsn`. Raises OutOfRange."""

@@ -8,6 +8,7 @@ write files, and share only two thread-safe caches. An evicted file closes after
 
 from __future__ import annotations
 
+import weakref
 from bisect import bisect_right
 from contextlib import suppress
 from errno import EMFILE, ENFILE
@@ -54,8 +55,7 @@ class LogReader:
         self.directory = directory
         self.options = options
         self._closed = False
-        self._file = lru_cache(options.open_files_max)(self._open_file)
-        self._sealed_index = lru_cache(options.open_files_max)(self._load_index)
+        self.close_files()
         # Invariant: replaced whole, and only by the writer.
         self.view = view
         # Records at the end of the log that its file does not hold yet: the segment's base LSN,
@@ -107,8 +107,9 @@ class LogReader:
         New caches are created, so a load that is still running can only add to the old ones. Its
         result could be stale, because a new file may reuse an old name.
         """
-        self._file = lru_cache(self.options.open_files_max)(self._open_file)
-        self._sealed_index = lru_cache(self.options.open_files_max)(self._load_index)
+        cached, reader = lru_cache(self.options.open_files_max), weakref.proxy(self)
+        self._file = cached(partial(LogReader._open_file, reader))
+        self._sealed_index = cached(partial(LogReader._load_index, reader))
 
     def release_files(self) -> None:
         """Close cached files once their reads finish, but keep the cached indexes."""

@@ -35,8 +35,9 @@ class ResponseFuture:
         self._response = response
         if self._arrived is not None:
             self._arrived.set()
-        if self._then is not None:
-            self._then(response)
+        callback, self._then = self._then, None  # It usually refers to this future.
+        if callback is not None:
+            callback(response)
 
     def then(self, callback: Callable[[Answer], None]) -> None:
         """Call `callback` with the response when it arrives, or now if it already has."""

@@ -44,7 +44,7 @@ from chronosdb.node.frontends.http import server as http
 from chronosdb.node.frontends.http.forwarded import with_forwarded_client
 from chronosdb.node.frontends.http.guard import Guard
 from chronosdb.node.frontends.http.lazy import LazyApplication
-from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions
+from chronosdb.node.frontends.native.connection import Connection, ConnectionOptions, Turns
 from chronosdb.node.frontends.native.server import TLS_REQUIRED, Server
 from chronosdb.node.groups.admin import GroupAdmin
 from chronosdb.node.groups.consumers import Consumers
@@ -65,6 +65,7 @@ from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
 from chronosdb.node.health.storage import waiting_metric
+from chronosdb.node.monitoring import log_output
 from chronosdb.node.monitoring.history import Histories
 from chronosdb.node.monitoring.loop_lag import LoopLag
 from chronosdb.node.monitoring.loop_load import LoopLoad
@@ -75,7 +76,6 @@ from chronosdb.node.monitoring.timeline import Timelines
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.trimming.limits import RetentionLimits
 from chronosdb.node.partition.writing.committer import CommitOptions
-from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.driver import current_driver
 from chronosdb.node.runtime.environment import (
@@ -181,6 +181,7 @@ class Node:
             with open_views(env, data_dir, config.views_write_buffer_bytes) as views:
                 opener = PartitionOpener(env, data_dir, views, _partition_defaults(config))
                 async with trio.open_nursery() as nursery:
+                    nursery.start_soon(self._cancel_startup_on_stop, nursery.cancel_scope)
                     nursery.start_soon(env.clock.watch)
                     nursery.start_soon(opener.loop.run)
                     nursery.start_soon(self._output.run)
@@ -202,7 +203,6 @@ class Node:
                     if bootstrap_record is None:
                         mode = StandaloneMode(env, config, identity, opener, data_dir.raft)
                     else:
-                        nursery.start_soon(self._cancel_startup_on_stop, nursery.cancel_scope)
                         mode = await ClusterMode.open(
                             env, config, bootstrap_record, opener, data_dir.raft, tls=self._tls
                         )
@@ -242,7 +242,7 @@ class Node:
         address = str(config.advertise or advertised_address(listeners[0], str(config.listen)))
         broker = Broker(mode.metadata, mode.partition_manager, opener, mode.fanout)
         server = self._server(
-            identity, "" if mode.fanout.standalone else address, opener.loop.senders
+            identity, "" if mode.fanout.standalone else address, Turns(opener.loop.senders)
         )
         load = LoopLoad(opener.loop.senders, opener.loop.lateness)
         backend = self._backend(identity, mode, broker, server, load)
@@ -259,7 +259,7 @@ class Node:
                 nursery.start_soon(load.run, driver)
             if config.http is not None:
                 nursery.start_soon(self._run_metrics, mode, backend, server, scrubber, load)
-            drained = trio.Event()
+            drained, ended = trio.Event(), trio.Event()
             await mode.register_incarnation(address)
             await nursery.start(_run_broker, broker, drained)
             await mode.start_heartbeats()
@@ -267,7 +267,6 @@ class Node:
             nursery.start_soon(scheduler.run)
             nursery.start_soon(mode.run_services, backend.consumers)
             nursery.start_soon(scrubber.run)
-            ended = trio.Event()
             nursery.start_soon(_run_server, server, self._tls.wrap(listeners, TLS_REQUIRED), ended)
             nursery.start_soon(self._kafka.run, self.service)
             self._webhooks.start(nursery, self.service)
@@ -290,7 +289,7 @@ class Node:
     ) -> None:
         """Stop gracefully. `drained` and `ended` are set when the broker and the server have."""
         self._health.ready = False
-        with trio.move_on_after(self._config.shutdown_timeout_ms / 1000) as timeout:
+        with opener.loop.closing.within(self._config.shutdown_timeout_ms / 1000):
             await self._webhooks.stop()
             await mode.transfer_leadership()
             server.refuse()
@@ -301,8 +300,6 @@ class Node:
             server.stop("the node is shutting down")
             await ended.wait()
             await self._clock_file.save()
-        if timeout.cancelled_caught:
-            logger.warning("graceful shutdown timed out; acknowledged writes are safe in the log")
 
     def _add_checks(
         self, overview: Overview, identity: Identity, broker: Broker, load: LoopLoad
@@ -358,7 +355,7 @@ class Node:
         return listeners
 
     async def _cancel_startup_on_stop(self, scope: trio.CancelScope) -> None:
-        """Cancel startup if the node is stopped while it waits for its cluster."""
+        """Cancel startup if the node is stopped, as while it waits for peers or disk space."""
         await self._stop.wait()
         if not self._serving:
             scope.cancel()
@@ -380,6 +377,7 @@ class Node:
                 *(self.service.metrics() if self.service else ()),
                 *load.metrics(),
                 *clock_metrics(self._env.clock),
+                *log_output.metrics(),
                 problem_metric(await backend.admin.overview.problems()),
             ]
 
@@ -464,7 +462,7 @@ class Node:
             self._input,
         )
 
-    def _server(self, identity: Identity, address: str, turns: Agenda) -> Server:
+    def _server(self, identity: Identity, address: str, turns: Turns) -> Server:
         """Build the server that accepts client connections.
 
         `address` is the address advertised to clients. It is empty on a standalone node.

@@ -52,6 +52,7 @@ from chronosdb.node.partition.writing.transactions import (
     Transaction,
 )
 from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
@@ -110,12 +111,14 @@ class Partition:
         self.log_lock = log_lock
         self._replication = replication
         self._threads = env.threads
+        self._closing = loop.closing
         self._max_batch_bytes = max_batch_bytes
         self.relay_gate = RelayGate()
         self._stopping = False
         #: Set when the log is closed, after `stop`.
         self.closed = trio.Event()
         self.counters = counters
+        self._on_dead_letters = on_dead_letters
         self.committer = Committer(
             env,
             log,
@@ -137,7 +140,7 @@ class Partition:
             events=self.events,
             committer=self.committer,
             counters=counters,
-            on_dead_letters=lambda letters: on_dead_letters(self, letters),
+            on_dead_letters=weakly(self._report_dead_letters),
             on_corruption=partial(step_down, replication),
         )
         self.committer.on_fired = self.dispatcher.wake
@@ -158,6 +161,14 @@ class Partition:
             record_bytes=max_batch_bytes,
             name=name,
         )
+
+    def __del__(self) -> None:
+        """Free the parts, which refer to each other. Late requests may use them until now."""
+        if self.closed.is_set():
+            self.dispatcher.dispose()
+
+    def _report_dead_letters(self, letters: Sequence[DeadLetter]) -> None:
+        self._on_dead_letters(self, letters)
 
     async def serve(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve as the partition's leader until shutdown or loss of leadership.
@@ -440,8 +451,8 @@ class Partition:
             await self.committer.run()
             nursery.cancel_scope.cancel()
         self.events.close()
-        async with self.trimmer.passing, self.log_lock:
-            # Closing takes several fsyncs, and deleting a topic can close hundreds of logs.
+        self.state.outbox.on_added = lambda _target: None
+        async with self.trimmer.passing, self.log_lock, self._closing.logs:
             with trio.CancelScope(shield=True):
                 await self._threads.run(self._log.close)
         self.closed.set()

@@ -32,6 +32,7 @@ from chronosdb.node.replication.messages import (
     PlainPoint,
     Status,
 )
+from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import BadCopy, CorruptRecord, DiskFull, Log, LogCorrupt, Point, Record
@@ -93,7 +94,7 @@ class Follower:
             save=self._checkpointer.save,
             name=name,
         )
-        self._checkpointer.before = self._sweep_views
+        self._checkpointer.before = weakly(self._sweep_views)
         #: Guards changes to the log.
         self._lock = lock
         self._writer = LogWriter(

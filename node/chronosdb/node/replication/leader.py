@@ -26,6 +26,7 @@ from chronosdb.node.replication.assignment import Assignment, LeaseView
 from chronosdb.node.replication.follower_progress import FollowerProgress, LeaderEpoch
 from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.sender import Sender
+from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wal import CorruptRecord, DiskFull, Log, Record
 from chronosdb.wire.errors import ChronosError, NotLeader
@@ -103,8 +104,10 @@ class Leadership(Replication, LeaderEpoch):
         self._on_committed = on_committed
         #: The end of the EPOCH record; None until it is written.
         self._epoch_end_lsn: int | None = None
-        in_sync.on_changed = self._reassigned
+        in_sync.on_changed = weakly(self._reassigned)
         self._followers: dict[str, FollowerProgress] = {}
+        followers = self._followers
+        in_sync.streams = lambda node: node in followers and followers[node].streams
         self._senders: dict[str, Sender] = {}
         #: The followers of an ISR of three, the one that commits usually wait for first.
         self._preference: tuple[str, str] | None = None
@@ -150,6 +153,11 @@ class Leadership(Replication, LeaderEpoch):
                     self._senders[node].remove(follower)
             await self._change_log(self.log.close)
             nursery.cancel_scope.cancel()
+
+    def dispose(self) -> None:
+        """Break the reference cycles of a leadership that has ended."""
+        self._partition = self._preference = None
+        self._followers.clear()
 
     def assign(self, assignment: Assignment) -> None:
         """Adopt changed replicas or a changed ISR while the leader epoch stays the same."""
@@ -418,7 +426,6 @@ class Leadership(Replication, LeaderEpoch):
         others = [n for n in one.replicas if n in one.isr and n in self._followers]
         if len(others) == len(one.isr) - 1 == 2:
             self._preference = others[0], others[1]
-        self._isr.streams = lambda node: node in self._followers and self._followers[node].streams
 
 
 def reserve_epoch_record(log: Log, me: str) -> None:

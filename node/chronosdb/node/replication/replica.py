@@ -8,6 +8,7 @@ restart, because it may have sent records that it had not yet synced.
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
@@ -159,7 +160,8 @@ class Replica:
         self._changed = trio.Event()
         self._stopping = False
         self._high_watermark = 0
-        self.watermarks = LogWatermarks(context.watermarks, identity.log_id, self._committed_lsn)
+        committed_lsn = partial(Replica._committed_lsn, weakref.proxy(self))
+        self.watermarks = LogWatermarks(context.watermarks, identity.log_id, committed_lsn)
         #: The current fault, if any: the log is corrupt, the disk is full, or the leader has lost
         #: committed records.
         self._fault: ReplicaFault | None = None
@@ -452,6 +454,7 @@ class Replica:
         async with self._lock:
             known_lsn = self.high_watermark
             self._open = self._leadership = None
+            leader.dispose()
             if not self._stopping:
                 await self._open_log(known_lsn)
                 self._fault = self._fault or leader.fault
@@ -660,7 +663,7 @@ class Replica:
         async with self._lock:
             follower, self._follower = self._follower, None
             if follower is not None and self._open is not None:
-                await follower.finish()
+                await self._plan.loop.closing.checkpoint(follower.finish)
                 await self._context.threads.run(self._open.log.close)
             self._open = None
         self.closed.set()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from heapq import heappop, heappush
 from math import ceil, inf
@@ -118,3 +119,27 @@ class Agenda:
         self._times.clear()
         self._works.clear()
         self._heap.clear()
+
+
+@final
+class Lane:
+    """A queue of callbacks that wake tasks, of which only `width` run in each turn.
+
+    Trio runs all ready tasks before anything else, so thousands at once would delay heartbeats.
+    """
+
+    def __init__(self, agenda: Agenda, width: int) -> None:
+        self._agenda = agenda
+        self._width = width
+        self._queue: deque[Work] = deque()
+
+    def add(self, work: Work) -> None:
+        """Call `work` after the callbacks that were added before."""
+        self._queue.append(work)
+        self._agenda.soon(self._turn)
+
+    def _turn(self) -> None:
+        for _ in range(min(self._width, len(self._queue))):
+            self._queue.popleft()()
+        if self._queue:
+            self._agenda.next_turn(self._turn)

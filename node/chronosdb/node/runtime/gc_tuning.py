@@ -1,14 +1,19 @@
 """Garbage collector and allocator tuning for a node's large, long-lived heap.
 
 With a thousand partitions a full collection takes a third of a second, during which nothing runs
-and no heartbeat is sent. Reference counting frees nearly all of a node's garbage anyway.
+and no heartbeat is sent. Whatever comes and goes must therefore leave no reference cycle behind;
+tests/growth checks that.
 """
 
 from __future__ import annotations
 
 import ctypes
 import gc
-from typing import Final
+import weakref
+from collections.abc import Callable
+from typing import Final, ParamSpec
+
+P = ParamSpec("P")
 
 #: Allocations per young collection, then younger collections per older one. Cached records
 #: survive, so the first two numbers set the usual pause: a few milliseconds.
@@ -33,5 +38,16 @@ def share_one_arena() -> None:
 
 
 def freeze_heap() -> None:
-    """Exclude all existing objects from garbage collection. Call this once the node has started."""
+    """Exclude all existing objects from garbage collection."""
     gc.freeze()
+
+
+def weakly(method: Callable[P, None]) -> Callable[P, None]:
+    """Wrap a bound method so that it forms no cycle. Once its object is freed, calls do nothing."""
+    reference = weakref.WeakMethod(method)
+
+    def call(*args: P.args, **kwargs: P.kwargs) -> None:
+        if (alive := reference()) is not None:
+            alive(*args, **kwargs)
+
+    return call

@@ -9,7 +9,8 @@ from __future__ import annotations
 
 import select
 from collections.abc import Callable
-from typing import Final, final
+from operator import call
+from typing import Final, TypeAlias, final
 
 import trio
 
@@ -17,13 +18,17 @@ from chronosdb.node.runtime.signal import Signal
 
 _BUFFER_BYTES: Final = 256 * 1024
 
+#: Takes the callback that resumes a task, and calls it now or later.
+Defer: TypeAlias = Callable[[Callable[[], None]], None]
+
 
 @final
 class _Watch:
     """A callback for a readable socket, and the task that waits for its last call."""
 
-    def __init__(self, on_readable: Callable[[], bool]) -> None:
+    def __init__(self, on_readable: Callable[[], bool], defer: Defer = call) -> None:
         self.on_readable = on_readable
+        self.defer = defer
         self.ended = Signal()
         self.error: Exception | None = None
 
@@ -51,7 +56,7 @@ class Poller:
         self._epoll.register(fd, select.EPOLLIN | (select.EPOLLET if edge_triggered else 0))
         self._watches[fd] = _Watch(on_readable)
 
-    async def watch(self, fd: int, on_readable: Callable[[], bool]) -> None:
+    async def watch(self, fd: int, on_readable: Callable[[], bool], defer: Defer = call) -> None:
         """Call `on_readable` in each turn in which `fd` is readable, until it returns False.
 
         Its exceptions are raised here. `forget` must be called before the descriptor is closed.
@@ -59,14 +64,17 @@ class Poller:
         assert self._watches.get(fd) is None, "only one task may read from a socket"
         if fd not in self._watches:
             self._epoll.register(fd, select.EPOLLIN)
-        self._watches[fd] = watch = _Watch(on_readable)
+        self._watches[fd] = watch = _Watch(on_readable, defer)
         try:
             await watch.ended.wait()
         finally:
             if self._watches.get(fd) is watch:
                 self._watches[fd] = None
         if watch.error is not None:
-            raise watch.error
+            try:
+                raise watch.error
+            finally:
+                watch.error = None  # Its traceback refers to the watch.
 
     def forget(self, fd: int) -> None:
         """Unregister a descriptor. A task that is watching it gets trio.ClosedResourceError."""
@@ -96,7 +104,7 @@ class Poller:
             except Exception as error:  # noqa: BLE001 - re-raised in the watching task
                 watch.error = error
             watches[fd] = None
-            watch.ended.set()
+            watch.defer(watch.ended.set)
 
 
 CURRENT_POLLER: Final = trio.lowlevel.RunVar[Poller | None]("poller")

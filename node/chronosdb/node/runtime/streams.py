@@ -11,13 +11,14 @@ import ipaddress
 import socket
 import struct
 from collections.abc import Callable
+from operator import call
 from typing import TypeAlias, final
 
 import trio
 from typing_extensions import override
 
 from chronosdb.node.runtime import open_files
-from chronosdb.node.runtime.poller import Poller, current_poller
+from chronosdb.node.runtime.poller import Defer, Poller, current_poller
 
 _READ_BYTES = 64 * 1024
 #: tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv in Linux's `struct tcp_info`.
@@ -40,11 +41,13 @@ class Stream(trio.abc.HalfCloseableStream):
         del data
         return 0
 
-    async def receive_while(self, receiver: Receiver) -> bool:
+    async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
         """Pass received data to `receiver` until it returns False; it may run in another task.
 
-        Returns False if the stream ended first. The receiver's exceptions are raised here.
+        Returns False if the stream ended first. The receiver's exceptions are raised here. A
+        stream that runs the receiver elsewhere lets `defer` decide when this task resumes.
         """
+        del defer
         while data := await self.receive_some(4 * _READ_BYTES):
             if not receiver(data):
                 return True
@@ -156,7 +159,7 @@ class TcpStream(Stream):
             raise self._broken(error) from error
 
     @override
-    async def receive_while(self, receiver: Receiver) -> bool:
+    async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
         self._poller = poller = self._poller or current_poller()
         buffer, count = poller.buffer, 0
 
@@ -170,7 +173,7 @@ class TcpStream(Stream):
                 raise self._broken(error) from error
             return count > 0 and receiver(buffer[:count])
 
-        await poller.watch(self._open_fd(), on_readable)
+        await poller.watch(self._open_fd(), on_readable, defer)
         return count > 0
 
     @override

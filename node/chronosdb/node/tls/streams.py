@@ -7,11 +7,13 @@ import ssl
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from operator import call
 from typing import Final, final
 
 import trio
 from typing_extensions import override
 
+from chronosdb.node.runtime.poller import Defer
 from chronosdb.node.runtime.streams import Receiver, Stream
 from chronosdb.wire.errors import TlsError
 from chronosdb.wire.tls import TlsSession, is_tls
@@ -104,7 +106,7 @@ class TlsStream(Stream):
         return data
 
     @override
-    async def receive_while(self, receiver: Receiver) -> bool:
+    async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
         assert isinstance(self._transport, Stream), "only accepted connections support this"
         session, wants_more = self._session, True
 
@@ -120,7 +122,7 @@ class TlsStream(Stream):
 
         try:
             if pass_on():
-                await self._transport.receive_while(decrypt)
+                await self._transport.receive_while(decrypt, defer)
         except TlsError as error:
             raise trio.BrokenResourceError(error.message) from None
         return not wants_more
@@ -243,12 +245,12 @@ class AcceptedStream(Stream):
         return first or await stream.receive_some(max_bytes)
 
     @override
-    async def receive_while(self, receiver: Receiver) -> bool:
+    async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
         stream = self._stream or await self.handshake()
         first, self._first = self._first, b""
         if first and not receiver(first):
             return True
-        return await stream.receive_while(receiver)
+        return await stream.receive_while(receiver, defer)
 
     @override
     async def send_eof(self) -> None:

@@ -112,6 +112,8 @@ class _Balancer:
             for scope in scopes
         ):
             pass
+        for one in partitions:
+            del one.topic  # The topic refers to its partitions.
         return [one.replicas for one in partitions]
 
     def _kept(self, wanted: Wanted) -> Replicas:

@@ -16,7 +16,7 @@ from chronosdb.node.api.service import Service
 from chronosdb.node.frontends.native.intake import Intake
 from chronosdb.node.frontends.native.outbox import Outbox
 from chronosdb.node.frontends.native.requests import Requests
-from chronosdb.node.runtime.agenda import Agenda
+from chronosdb.node.runtime.agenda import Agenda, Lane
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import Role, Session, State
@@ -58,6 +58,17 @@ class ConnectionOptions:
     idle_timeout_s: float = 60.0
 
 
+class Turns:
+    """How the connections of a node share its event loop with timers and heartbeats."""
+
+    def __init__(self, agenda: Agenda) -> None:
+        self.soon = agenda.soon
+        #: Requests that need a task, such as joining a group. Publishes and acks need none.
+        self.requests = Lane(agenda, 16)
+        #: A separate lane, so that no request waits for a whole fleet to leave.
+        self.closings = Lane(agenda, 8)
+
+
 class Connection:
     """The server side of one client connection."""
 
@@ -67,7 +78,7 @@ class Connection:
         service: Service,
         welcome: Callable[[], m.Welcome],
         options: ConnectionOptions,
-        turns: Agenda,
+        turns: Turns,
     ) -> None:
         self._stream = stream
         self._options = options
@@ -120,9 +131,11 @@ class Connection:
         finally:
             self._outbox.close()
             self._intake.close()
+            self._next = None
             self._protocol = Session(Role.SERVER)  # Frees its buffer without the garbage collector.
             self._requests.close()
             await trio.aclose_forcefully(self._stream)
+            del self._requests  # It refers to this connection.
 
     def leaders_changed(self, topics: frozenset[str]) -> None:
         """Tell the client that partition leaders changed, for each of `topics` that it uses."""
@@ -144,7 +157,7 @@ class Connection:
         """
         try:
             self._waiting_since_s = trio.current_time()
-            while await self._stream.receive_while(self._received):
+            while await self._stream.receive_while(self._received, self._defer):
                 while self._next is not None:
                     await self._next()
                     self._next = self._handle_buffered()
@@ -153,6 +166,13 @@ class Connection:
             self.close(f"protocol error: {error}")
         except trio.TooSlowError:
             self.close(_TIMED_OUT)
+
+    def _defer(self, resume: Callable[[], None]) -> None:
+        if self._next is None or self._protocol.state is State.CLOSED:
+            self._outbox.held = True  # Deliveries would only use up attempts.
+            self._turns.closings.add(resume)
+        else:
+            self._turns.requests.add(resume)
 
     def _ping_if_slow(self) -> float:
         """Ping a client whose request is arriving slowly, to show that the node is alive.
@@ -331,4 +351,5 @@ class Connection:
 
     def _has_room(self) -> None:
         self._progress.set()
-        self._requests.session.wake()
+        if not self._outbox.closing:
+            self._requests.session.wake()

@@ -121,6 +121,7 @@ class Outbox:
                     await self._filled.wait()
         finally:
             self._share.close()
+            self._on_room = lambda: None  # It refers to the connection.
             self._frames.clear()
 
     async def _write(self, data: bytes) -> None:

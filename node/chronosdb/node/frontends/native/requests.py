@@ -100,6 +100,7 @@ class Requests:
         self.session.close()
         self._input.used -= self.inflight_bytes
         self._input = Budget()
+        self.without_task.clear()
 
     def _ack(self, ack: m.Ack) -> None:
         self.unanswered += 1

@@ -197,6 +197,14 @@ class Dispatcher:
         for group in self._groups.values():
             group.close(moves=True)
 
+    def dispose(self) -> None:
+        """Break the reference cycles of a stopped dispatcher that no request can reach any more."""
+        self._groups.clear()
+        self._active.clear()
+        self._committer.listeners.clear()
+        self._committer.on_fired = lambda: None
+        del self._host, self.sender, self._prefetcher, self.in_memory, self.on_open
+
     def wake(self) -> None:
         """Make the dispatcher check for deliverable events."""
         if self._active:

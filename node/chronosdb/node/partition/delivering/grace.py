@@ -13,6 +13,7 @@ a later attempt.
 
 from __future__ import annotations
 
+import weakref
 from collections import Counter
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
@@ -76,7 +77,9 @@ class Grace:
     def __init__(self, group: _Group, rules: GraceRules, led_ms: int) -> None:
         #: When this node became the leader, on the monotonic clock.
         self._led_ms = led_ms
-        self._group = group
+        #: After `close`, the group may be freed, so callbacks must not use it.
+        self._group: _Group = weakref.proxy(group)
+        self._is_closed = False
         self._host = host = group.host
         self._queue = group.queue
         self._rules = rules
@@ -125,6 +128,7 @@ class Grace:
 
     def close(self) -> None:
         """Leave the roster as it is, for the next leader."""
+        self._is_closed = True
         self._roster.close()
         self._answered.clear()
         self._host.agenda.cancel(self._check_deadlines)
@@ -239,7 +243,7 @@ class Grace:
             )
 
     def _reported(self, member: Member, report: LeaseReport) -> None:
-        if self._answered.get(member.id, True):
+        if self._is_closed or self._answered.get(member.id, True):
             return
         if report.finished:
             self._group.ack(report.finished, lambda _error: None, member=member.id)
@@ -270,6 +274,8 @@ class Grace:
                 self._roster.remove(entry)
 
     def _check_deadlines(self) -> None:
+        if self._is_closed:
+            return
         now_ms = self._host.monotonic_ms()
         overdue = (entry for entry, one in self._absent.items() if one.until_ms <= now_ms)
         entries = list(islice(overdue, _RELEASES_PER_CALL))

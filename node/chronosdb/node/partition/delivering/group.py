@@ -44,7 +44,7 @@ _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
 
 
-@dataclass(slots=True)
+@dataclass(slots=True, weakref_slot=True)
 class Group:
     """The delivery state of one group, from its creation or last reset on."""
 

@@ -8,6 +8,7 @@ LSN, or from the first record if the checkpoint is unusable.
 from __future__ import annotations
 
 import logging
+import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -115,9 +116,10 @@ class PartitionState:
         #: Each view with the prefix of its keys. A view may need earlier ones when it loads.
         self._views: list[tuple[bytes, View]] = []
         add, reserve = self._add_view, partial(memory.dedup.reserve, log_id)
-        self.timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
+        self.timers = timers = add(_TIMERS, lambda rows: Timers(rows, now_ms, memory))
+        is_stored = partial(PartitionState.is_stored, weakref.proxy(self))
         self.dedup = add(
-            b"", lambda rows: DedupIndex(rows, lambda: self.timers.pending, reserve, self.is_stored)
+            b"", lambda rows: DedupIndex(rows, lambda: timers.pending, reserve, is_stored)
         )
         self.receipts = add(_RECEIPTS, Receipts)
         self.groups = add(b"group:", Groups)

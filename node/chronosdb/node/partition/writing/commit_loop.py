@@ -21,6 +21,7 @@ from typing import Final, TypeVar, final
 
 import trio
 
+from chronosdb.node.partition.writing.closing import Closing
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
 from chronosdb.node.partition.writing.lateness import Lateness
@@ -65,6 +66,7 @@ class CommitLoop:
         self.senders = Agenda(env.clock, self._wake)
         #: Held for a checkpoint that nothing waits for, so that many never compete with the turns.
         self.checkpointing = trio.Lock()
+        self.closing = Closing()
         #: When firings or deliveries waited too long for their turns and commits.
         self.lateness = Lateness()
         self._disk = DiskMonitor("the journal", counters)

@@ -328,7 +328,7 @@ class Committer:
         async with self._lock:
             await self._env.threads.run(self._log.sync)
         if self._log.has_space():
-            await self._checkpointer.save()
+            await self._loop.closing.checkpoint(self._checkpointer.save)
 
     async def _run_jobs(self) -> None:
         self._state.timers.caught_up_ms = self._env.clock.now_ms()

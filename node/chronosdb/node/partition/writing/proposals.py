@@ -260,11 +260,13 @@ class SettleProposal:
     def committed(self) -> None:
         for outcome in self._outcomes:
             outcome(None)
+        self._outcomes.clear()  # They refer to the group, which keeps its last proposal.
 
     def refused(self, error: ChronosError) -> None:
         self._decided = True  # An ack that joined now would never get its outcome.
         for outcome in self._outcomes:
             outcome(error)
+        self._outcomes.clear()
 
 
 @dataclass(frozen=True, slots=True)
