@@ -139,3 +139,12 @@ def test_without_proc_tasks_do_the_same_work(monkeypatch, caplog):
     monkeypatch.setattr(driver, "_epoll_descriptors", set)
     assert driver.run(main) is None
     assert "/proc is not mounted" in caplog.text
+
+
+def test_a_failure_of_the_driver_itself_ends_the_run():
+    async def main():
+        current_poller().poll = None
+        await trio.sleep(10)
+
+    with pytest.raises(trio.TrioInternalError):
+        driver.run(main)

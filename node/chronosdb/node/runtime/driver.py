@@ -96,7 +96,12 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
 
     @override
     def before_io_wait(self, timeout: float) -> None:
-        self._run_rounds()
+        try:
+            self._run_rounds()
+        except Exception as error:
+            # Trio only disables a failed instrument. The node would then spin, and serve nobody.
+            trio.lowlevel.current_trio_token().run_sync_soon(_crash, error)
+            raise
         now_s = time.monotonic()
         for signal, due_s in self.sleepers.items():
             if due_s <= now_s:
@@ -149,6 +154,10 @@ def current_driver() -> Driver | None:
     """Return the driver of the running event loop, if there is one."""
     clock = trio.lowlevel.current_clock() if trio.lowlevel.in_trio_run() else None
     return clock if isinstance(clock, Driver) else None
+
+
+def _crash(error: Exception) -> None:
+    raise error
 
 
 def _no_turn() -> float:
