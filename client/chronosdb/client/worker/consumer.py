@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import closing, suppress
+from contextvars import copy_context
 from typing import Final
 
 import anyio
@@ -13,6 +14,7 @@ from anyio.lowlevel import checkpoint_if_cancelled, current_token
 
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
+from chronosdb.client.runtime.contexts import in_context
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.worker.handler import CallReport, Handler, Outcome
 from chronosdb.client.worker.handler_thread import HandlerThread
@@ -106,19 +108,21 @@ class Consumer:
             with slot.scope:
                 while True:
                     event, error = await anext(events), None
-                    error = await self._call(slot, event, started_s := self._now())
+                    # What a call sets, such as its tenant, must not reach the next event.
+                    context, started_s = copy_context(), self._now()
+                    error = await in_context(context, self._call(slot, event, started_s))
                     if slot.expired:
                         break
                     if self._on_call is not None:
                         self._report(event, started_s, _outcome(error))
                     if error is not None:
-                        await self._fail(event, error)
+                        await in_context(context, self._fail(event, error))
             assert event is not None
             # Middleware may replace the timeout with another error, but not with success.
             timed_out = slot.timed_out or slot.scope.cancelled_caught
             self._report(event, started_s, "timeout" if timed_out else _outcome(error))
             if timed_out or error is not None:
-                await self._fail(event, error or slot.error())
+                await in_context(context, self._fail(event, error or slot.error()))
         finally:
             if event is not None and not event.settled:
                 event.release()

@@ -29,6 +29,8 @@ from chronosdb.wire.errors import ChronosError
 
 #: A lease outlasts the handler's timeout by this long, so that the failure gets its reason.
 _LEASE_MARGIN_S: Final = 5.0
+#: After the grace period, the last acks and releases get this long to reach a node.
+_LEAVE_S: Final = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,6 +78,8 @@ class Supervisor:
         self._stopping = anyio.Event()
         #: Encloses the handlers. Its deadline is the end of the grace period.
         self._scope = anyio.CancelScope()
+        #: Also encloses joining and leaving the groups, for which no node may answer.
+        self._outer_scope = anyio.CancelScope()
         self._subscriptions: list[Subscription] = []
         self._error: ChronosError | WorkerStuck | None = None
 
@@ -96,6 +100,15 @@ class Supervisor:
 
     async def run(self, handlers: Sequence[Handler]) -> None:
         """Run the handlers until drained; raise the error of a subscription that failed."""
+        with self._outer_scope:
+            await self._join_and_consume(handlers)
+        if self._outer_scope.cancelled_caught:
+            log.warning("no node answered in the grace period: events may be delivered again")
+        if self._error is not None:
+            raise self._error
+        log.info("stopped")
+
+    async def _join_and_consume(self, handlers: Sequence[Handler]) -> None:
         async with AsyncExitStack() as stack:
             for handler in handlers:
                 if handler.group_rate is not None:
@@ -130,9 +143,8 @@ class Supervisor:
                 self._consumers.clear()
                 if self._scope.cancelled_caught:
                     log.warning("the grace period is over: unfinished events were released")
-        if self._error is not None:
-            raise self._error
-        log.info("stopped")
+                # Handlers may have been slow to unwind.
+                self._outer_scope.deadline = max(self._scope.deadline, self._now()) + _LEAVE_S
 
     async def _consume(self, handlers: Sequence[Handler]) -> None:
         async with (
@@ -178,5 +190,7 @@ class Supervisor:
             log.info("stopping: running handlers have %g s to finish", grace_s)
         self._stopping.set()
         self._scope.deadline = min(self._scope.deadline, self._now() + grace_s)
+        if not self._consumers:
+            self._outer_scope.deadline = self._scope.deadline + _LEAVE_S
         for subscription in self._subscriptions:
             subscription.close()
