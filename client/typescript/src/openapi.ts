@@ -111,6 +111,44 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/topics/{topic}/cancel": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Cancel the matching pending events. With `dry_run`, only count them. */
+        post: operations["cancel_events"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/replay": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /**
+         * Read the events that were stored when the first page was requested, in any state.
+         * @description No group is affected. By "offset", partitions follow each other, and `start` and `end` are
+         *     offsets. The other orders merge all partitions by that time.
+         */
+        get: operations["replay"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
     "/topics/{topic}/groups/{group}/pull": {
         parameters: {
             query?: never;
@@ -122,6 +160,40 @@ export interface paths {
         put?: never;
         /** Lease due events, creating the group if necessary. */
         post: operations["pull"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/leave": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Give up a worker's open pull, and take back the events of responses that it did not get. */
+        post: operations["leave"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/groups/{group}/claim": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Mark events that have a `suspicion` as started. Do not start those in `details.lost`. */
+        post: operations["claim"];
         delete?: never;
         options?: never;
         head?: never;
@@ -207,6 +279,60 @@ export interface paths {
         get: operations["get_story"];
         put?: never;
         post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/dead-letters": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        /** List the dead letters that were neither retried nor purged, by default oldest first. */
+        get: operations["list_dead_letters"];
+        put?: never;
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/dead-letters/retry": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /**
+         * Deliver dead letters again, each only to the group that failed and under its original id.
+         * @description Letters whose group no longer exists are `skipped`.
+         */
+        post: operations["retry_dead_letters"];
+        delete?: never;
+        options?: never;
+        head?: never;
+        patch?: never;
+        trace?: never;
+    };
+    "/topics/{topic}/dead-letters/purge": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        put?: never;
+        /** Discard dead letters. */
+        post: operations["purge_dead_letters"];
         delete?: never;
         options?: never;
         head?: never;
@@ -488,6 +614,12 @@ export interface components {
             expires_at?: (number | string) | null;
             /** @description How long after its due time the event expires, in place of `expires_at`. Seconds, or text such as "1h30m". */
             expires_after?: (number | string) | null;
+            /** @description The replicas to wait for. The default is the topic's setting. */
+            acks?: ("all" | "leader" | "quorum") | null;
+            /** @description Whether to replace pending events that have the same ids. */
+            replace?: boolean | null;
+            /** @description Unique to one call, so that a repeated `replace` stores nothing. */
+            idempotency_key?: string | null;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string | number | null;
             /** @description The key in base64, in place of `key`. */
@@ -535,6 +667,79 @@ export interface components {
             count: number;
         };
         /**
+         * Cancelled
+         * @description The events cancelled. To undo that, restore with `cancel_id`, or else `since` and `until`.
+         */
+        Cancelled: {
+            /** @description The number of items that match or were changed. */
+            count: number;
+            /** @description The number of matching items that could not be changed. */
+            skipped: number;
+            /** @description Whether the change is unfinished. */
+            more: boolean;
+            /** @description The `cursor` with which to continue; null at the end. */
+            next: string | null;
+            /** @description The first cancel time of the period. */
+            since: number | null;
+            /** @description The end of the period of cancel times, which is not part of it. */
+            until: number | null;
+            /** @description The id of a bulk cancel, which undoes exactly that one. Needs feature level 4. */
+            cancel_id: string | null;
+        };
+        /**
+         * ReplayedPage
+         * @description A page of a replay. The replay is complete only when `next` is null.
+         */
+        ReplayedPage: {
+            /** @description The events. */
+            events: components["schemas"]["ReplayedEvent"][];
+            /** @description The `cursor` with which to continue; null at the end. */
+            next: string | null;
+        };
+        /**
+         * ReplayedEvent
+         * @description A stored event with its latest due time. `fired_ts` is null unless the order is "fired".
+         *
+         *     Likewise, `cancelled_ts` needs the order "cancelled".
+         */
+        ReplayedEvent: {
+            /** @description The event's id. */
+            message_id: string;
+            /**
+             * @description Whether the event still waits, has come due, or was cancelled.
+             * @enum {string}
+             */
+            state: "pending" | "fired" | "cancelled";
+            /** @description The partition's number, from 0. */
+            partition: number;
+            /** @description The event's place in its partition's publish order. */
+            offset: number;
+            /** @description The due time, in epoch ms. */
+            schedule_ts: number;
+            /** @description When the event was stored, in epoch ms. */
+            published_ts: number;
+            /** @description When the event expires, in epoch ms; null for never. */
+            expires_ts: number | null;
+            /** @description When the event fired, in epoch ms. */
+            fired_ts: number | null;
+            /** @description When the event was cancelled, in epoch ms. Only a replay by cancel time has it. */
+            cancelled_ts: number | null;
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string;
+            /** @description The payload, as text. */
+            payload?: string;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string;
+            /** @description The size of the whole payload. */
+            payload_bytes: number;
+            /** @description The headers. */
+            meta: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+        };
+        /**
          * Deliveries
          * @description The leased events; none if the wait ended first.
          */
@@ -572,6 +777,8 @@ export interface components {
             position: number;
             /** @description The time within which to ack, nack or extend. */
             lease_ms: number;
+            /** @description 1: claim the event before starting it. 2: also run it alone. */
+            suspicion?: number;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string;
             /** @description The key in base64, in place of `key`. */
@@ -600,6 +807,30 @@ export interface components {
             client?: string | null;
             /** @description Tells the workers of one process apart. */
             member?: string | null;
+            /** @description Whether it claims suspects, and starts or releases other events within 200 ms. */
+            cooperative?: boolean | null;
+        };
+        /**
+         * Departure
+         * @description A worker that stops, with the `serial` and `received` that its next pull would have.
+         */
+        Departure: {
+            /** @description The `worker` of the pulls. */
+            worker: components["schemas"]["WorkerName"];
+            /** @description The number of this worker's pull, which grows with each request. */
+            serial: number;
+            /** @description The `serial` of the last pull whose response has arrived, or 0. */
+            received: number;
+        };
+        /**
+         * Leases
+         * @description The receipts of events that the caller still holds.
+         */
+        Leases: {
+            /** @description The `receipt` of each delivery. */
+            receipts: string[];
+            /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
+            worker?: components["schemas"]["WorkerName"] | null;
         };
         /**
          * Receipts
@@ -745,6 +976,103 @@ export interface components {
             counts: boolean;
             /** @description The member that has or had the event, if known. */
             worker: components["schemas"]["WorkerInfo"] | null;
+        };
+        /**
+         * DeadLetterPage
+         * @description A page of dead letters. The listing is complete only when `next` is null.
+         */
+        DeadLetterPage: {
+            /** @description The dead letters. */
+            dead_letters: components["schemas"]["DeadLetter"][];
+            /** @description The `cursor` with which to continue; null at the end. */
+            next: string | null;
+        };
+        /**
+         * DeadLetter
+         * @description An event that ran out of attempts. `failure` is null if it was published as a dead letter.
+         */
+        DeadLetter: {
+            /** @description The event's id. */
+            message_id: string;
+            /**
+             * @description Whether the event still waits, has come due, or was cancelled.
+             * @enum {string}
+             */
+            state: "pending" | "fired" | "cancelled";
+            /** @description The partition's number, from 0. */
+            partition: number;
+            /** @description The event's place in its partition's publish order. */
+            offset: number;
+            /** @description The due time, in epoch ms. */
+            schedule_ts: number;
+            /** @description When the event was stored, in epoch ms. */
+            published_ts: number;
+            /** @description When the event expires, in epoch ms; null for never. */
+            expires_ts: number | null;
+            /** @description The event's place in its partition's delivery order. */
+            position: number;
+            /** @description Why the event became a dead letter, and where it came from. */
+            failure: components["schemas"]["FailureInfo"] | null;
+            /** @description The failure's exception type and place, without the details of one event. */
+            cause: string;
+            /** @description The event's key, as text. Events with the same key share a partition. */
+            key?: string;
+            /** @description The key in base64, in place of `key`. */
+            key_base64?: string;
+            /** @description The payload, as text. */
+            payload?: string;
+            /** @description The payload in base64, in place of `payload`. */
+            payload_base64?: string;
+            /** @description The size of the whole payload. */
+            payload_bytes: number;
+            /** @description The headers. */
+            meta: {
+                [key: string]: string | number | boolean | components["schemas"]["Binary"] | null;
+            };
+        };
+        /**
+         * FailureInfo
+         * @description The failure reason and origin of a dead letter. Each field is stored as a header.
+         *
+         *     The exception's fields are stored only if they are known, under names that start with `chronos.`.
+         */
+        FailureInfo: {
+            /** @description Why the last attempt failed. */
+            reason: string;
+            /** @description The consumer group's name. */
+            group: string;
+            /** @description The number of deliveries that failed. */
+            attempts: number;
+            /** @description The topic's name. */
+            topic: string;
+            /** @description The partition's number, from 0. */
+            partition: number;
+            /** @description The event's place in its partition's publish order. */
+            offset: number;
+            /** @description The event's id. */
+            message_id: string;
+            /** @description The due time, in epoch ms. */
+            schedule_ts: number;
+            /** @description The exception's type; may be empty. */
+            error_type: string;
+            /** @description Where the exception was raised; may be empty. */
+            error_place: string;
+            /** @description The exception's traceback, without its middle if over 8,192 characters. */
+            traceback: string;
+        };
+        /**
+         * Affected
+         * @description The result of a bulk change. If `more` is true, repeat it with `next` as `cursor`.
+         */
+        Affected: {
+            /** @description The number of items that match or were changed. */
+            count: number;
+            /** @description The number of matching items that could not be changed. */
+            skipped: number;
+            /** @description Whether the change is unfinished. */
+            more: boolean;
+            /** @description The `cursor` with which to continue; null at the end. */
+            next: string | null;
         };
         /**
          * SchedulePage
@@ -1139,6 +1467,8 @@ export interface operations {
                 acks?: "all" | "leader" | "quorum";
                 /** @description Whether to replace pending events that have the same ids. */
                 replace?: boolean;
+                /** @description Whether the node waits up to 10 s for a partition that is full or has no leader. */
+                retry?: boolean;
             };
             header?: never;
             path: {
@@ -1386,6 +1716,151 @@ export interface operations {
             };
         };
     };
+    cancel_events: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": {
+                    /**
+                     * @description Confirms that a request without a filter applies to everything.
+                     * @default false
+                     */
+                    all?: boolean;
+                    /**
+                     * @description Whether to report the effect without changing anything.
+                     * @default false
+                     */
+                    dry_run?: boolean;
+                    /**
+                     * @description The `next` of the previous page.
+                     * @default
+                     */
+                    cursor?: string;
+                    /**
+                     * @description Whether to withdraw due events too, from the groups that have not started them.
+                     * @default false
+                     */
+                    queued?: boolean;
+                    /**
+                     * @description Whether to do what `queued` does, and also stop the retries that wait.
+                     * @default false
+                     */
+                    retries?: boolean;
+                    /** @description The id of a bulk cancel, which undoes exactly that one. Needs feature level 4. */
+                    cancel_id?: string | null;
+                    /** @description The event's key, as text. Events with the same key share a partition. */
+                    key?: string | number | null;
+                    /** @description The key in base64, in place of `key`. */
+                    key_base64?: string | null;
+                    /** @description The start of the range, inclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    start?: (number | string) | null;
+                    /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    end?: (number | string) | null;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Cancelled"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    replay: {
+        parameters: {
+            query?: {
+                /** @description The order of the replay, and what `start` and `end` refer to. */
+                by?: "cancelled" | "fired" | "offset" | "published" | "scheduled";
+                /** @description Whether to reverse the order. */
+                newest_first?: boolean;
+                /** @description The partition's number, from 0. */
+                partition?: number;
+                /** @description Text that the id, key, headers or payload must contain, in any ASCII case. */
+                contains?: string;
+                /** @description The most items to return. */
+                limit?: number;
+                /** @description The `next` of the previous page. */
+                cursor?: string;
+                /** @description Cut payloads to this many bytes. */
+                max_payload?: number;
+                /** @description The event's key, as text. Events with the same key share a partition. */
+                key?: string | number;
+                /** @description The key in base64, in place of `key`. */
+                key_base64?: string;
+                /** @description The start of the range, inclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                start?: number | string;
+                /** @description The end of the range, exclusive. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                end?: number | string;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["ReplayedPage"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
     pull: {
         parameters: {
             query?: never;
@@ -1420,6 +1895,15 @@ export interface operations {
                     start?: number | string;
                     /** @description The process to name in the stories of the events. */
                     worker?: components["schemas"]["WorkerName"] | null;
+                    /**
+                     * @description The number of this worker's pull, which grows with each request.
+                     * @default 0
+                     */
+                    serial?: number;
+                    /** @description The `serial` of the last pull whose response has arrived, or 0. */
+                    received?: number | null;
+                    /** @description Receipts to ack first. */
+                    acks?: string[] | null;
                 };
             };
         };
@@ -1432,6 +1916,96 @@ export interface operations {
                 content: {
                     "application/json": components["schemas"]["Deliveries"];
                 };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    leave: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Departure"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    claim: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["Leases"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            204: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content?: never;
             };
             /** @description An error. */
             503: {
@@ -1708,6 +2282,208 @@ export interface operations {
                 };
                 content: {
                     "application/json": components["schemas"]["Story"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    list_dead_letters: {
+        parameters: {
+            query?: {
+                /** @description The consumer group's name. */
+                group?: string;
+                /** @description Why the last attempt failed. */
+                reason?: string;
+                /** @description The failure's exception type and place, without the details of one event. */
+                cause?: string;
+                /** @description Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                before?: number | string;
+                /** @description Text that the id, key, headers or payload must contain, in any ASCII case. */
+                contains?: string;
+                /** @description Whether to reverse the order. */
+                newest_first?: boolean;
+                /** @description The most items to return. */
+                limit?: number;
+                /** @description The `next` of the previous page. */
+                cursor?: string;
+                /** @description Cut payloads to this many bytes. */
+                max_payload?: number;
+            };
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: never;
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["DeadLetterPage"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    retry_dead_letters: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": {
+                    /** @description The consumer group's name. */
+                    group?: string | null;
+                    /** @description Why the last attempt failed. */
+                    reason?: string | null;
+                    /** @description The failure's exception type and place, without the details of one event. */
+                    cause?: string | null;
+                    /** @description Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    before?: (number | string) | null;
+                    /** @description The ids of the dead letters, or of their original events. */
+                    ids?: (string | number)[] | null;
+                    /**
+                     * @description Confirms that a request without a filter applies to everything.
+                     * @default false
+                     */
+                    all?: boolean;
+                    /**
+                     * @description Whether to report the effect without changing anything.
+                     * @default false
+                     */
+                    dry_run?: boolean;
+                    /**
+                     * @description The `next` of the previous page.
+                     * @default
+                     */
+                    cursor?: string;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Affected"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    purge_dead_letters: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": {
+                    /** @description The consumer group's name. */
+                    group?: string | null;
+                    /** @description Why the last attempt failed. */
+                    reason?: string | null;
+                    /** @description The failure's exception type and place, without the details of one event. */
+                    cause?: string | null;
+                    /** @description Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now". */
+                    before?: (number | string) | null;
+                    /** @description The ids of the dead letters, or of their original events. */
+                    ids?: (string | number)[] | null;
+                    /**
+                     * @description Confirms that a request without a filter applies to everything.
+                     * @default false
+                     */
+                    all?: boolean;
+                    /**
+                     * @description Whether to report the effect without changing anything.
+                     * @default false
+                     */
+                    dry_run?: boolean;
+                    /**
+                     * @description The `next` of the previous page.
+                     * @default
+                     */
+                    cursor?: string;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["Affected"];
                 };
             };
             /** @description An error. */

@@ -92,6 +92,11 @@ class Service:
                 nursery.start_soon(self._backend.schedule_owners.run)
             await self._backend.pull_server.run()
 
+    @property
+    def feature_level(self) -> int:
+        """The level whose features every node of the cluster has."""
+        return self._backend.broker.feature_level
+
     def metrics(self) -> list[Metric]:
         """Return the metrics of authentication, if the node requires it."""
         return [] if self._authenticator is None else [self._authenticator.refusals.metric()]

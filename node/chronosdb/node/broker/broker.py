@@ -266,6 +266,13 @@ class Broker:
         """Return this node's defaults for a topic with the given replication factor."""
         return default_settings(self._defaults, replication)
 
+    async def ensure_dead_letter_topic(self, topic: str) -> None:
+        """If `topic` is for dead letters, create it, so that a group can precede its first letter."""
+        if topic.endswith(SUFFIX):
+            with suppress(NotFound):
+                self.topic(topic.removesuffix(SUFFIX))
+                await self.dead_letter_topic(topic)
+
     async def dead_letter_topic(self, name: str) -> TopicInfo:
         """Return a dead-letter topic, creating it if necessary.
 

@@ -31,7 +31,6 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.raft import ClusterView, FeatureLevel
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded
-from chronosdb.wire.letters import SUFFIX
 
 logger = logging.getLogger(__name__)
 
@@ -113,7 +112,7 @@ class Consumers:
             Conflict: the group has a different mode.
             Overloaded: the group is being reset or deleted, or the topic deleted.
         """
-        await self.ensure_dead_letter_topic(member.topic)
+        await self._broker.ensure_dead_letter_topic(member.topic)
         key = (member.topic, member.group)
         async with self.changing.exclusive(key):
             self.locks.check(key)
@@ -138,13 +137,6 @@ class Consumers:
             for partition in self._led_of(member.topic):
                 if partition.id.partition not in group.partitions:
                     self._open_in(key, group, partition)
-
-    async def ensure_dead_letter_topic(self, topic: str) -> None:
-        """If `topic` is for dead letters, create it, so that a group can precede its first letter."""
-        if topic.endswith(SUFFIX):
-            with suppress(NotFound):
-                self._broker.topic(topic.removesuffix(SUFFIX))
-                await self._broker.dead_letter_topic(topic)
 
     def _group(self, member: Subscription, opened: Iterable[Partition]) -> _Group:
         """Get or create this node's state for the consumer group that `member` belongs to.

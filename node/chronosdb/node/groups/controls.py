@@ -80,7 +80,7 @@ class ControlAdmin:
         settings = {} if handler_rate is None else {"handler_rate": handler_rate}
         check_controls(settings)
         await self._catch_up("creating a group")
-        await self._consumers.ensure_dead_letter_topic(topic)
+        await self._broker.ensure_dead_letter_topic(topic)
         known = self._metadata.view.groups.get((topic, group))
         mode = mode or (known.mode if known else "shared")
         # A worker joins next, and must be able to start while some partition has no leader.

@@ -1,6 +1,7 @@
 """The group member that holds, on one partition leader, the leases of all pulled events.
 
-A pulling client has no connection, so its lease ends only at its request or by the ack timeout.
+A pulling client has no connection, so its lease ends only at its request or by the ack timeout. For a
+cooperative client, the timeout stands for a crash, to which the rules in `sched.suspects` apply.
 """
 
 from __future__ import annotations
@@ -9,13 +10,14 @@ from typing import Final
 
 import trio
 
+from chronosdb.node.groups.pull_history import PullHistory, Taken
 from chronosdb.node.groups.pull_subscription import PullSubscription
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.peers.stateless_messages import Lease, SettleLeases
+from chronosdb.node.peers.stateless_messages import Lease, Pull, SettleLeases
 from chronosdb.node.runtime.future import Future
-from chronosdb.sched import RunSet
+from chronosdb.sched import RunSet, Stage
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, LeaseLost
 
@@ -45,6 +47,7 @@ class PullMember:
         #: The current wait of each node.
         self._watches: dict[str, trio.CancelScope] = {}
         self._turn = 0
+        self._history = PullHistory()
 
     @property
     def has_leases(self) -> bool:
@@ -65,12 +68,15 @@ class PullMember:
             while not self.ready():
                 await self._waiters.park()
 
-    async def take(self, limit: int, worker: m.WorkerInfo | None) -> list[m.Deliver]:
-        """Lease up to `limit` of the events that are ready now."""
-        member = self.subscription
+    async def take(self, request: Pull) -> list[m.Deliver]:
+        """Take back the events of a lost response, and lease some of those that are ready now."""
+        member, worker = self.subscription, request.worker
         async with self._taking:
+            if worker and request.serial:
+                self._take_back(worker, self._history.begin(worker, request.serial))
             member.forget_ended()
-            member.credits, member.puller, frames = limit, worker, self._frames
+            member.credits, member.puller, frames = request.limit, worker, self._frames
+            member.cooperative = request.cooperative
             try:
                 with trio.move_on_after(_FIRST_READ_S) as scope:
                     while member.credits and self._has_room() and (ready := self.ready()):
@@ -84,8 +90,20 @@ class PullMember:
                         if frames:
                             scope.deadline = min(scope.deadline, trio.current_time() + _NEXT_READ_S)
             finally:
-                member.credits, self._frames = 0, []
+                member.credits, member.cooperative, self._frames = 0, False, []
+                if worker and request.serial:
+                    self._history.record(worker, frames)
         return frames
+
+    def _take_back(self, worker: m.WorkerInfo, frames: list[Taken]) -> None:
+        member = self.subscription
+        led = {one.id.partition: one.dispatcher for one in member.partitions} if frames else {}
+        for index, since_ms, positions, attempts in frames:
+            group = led[index].opened(self._group) if index in led else None
+            if group is not None and group.token == since_ms:
+                for position, attempt in zip(positions.cast("q"), attempts.cast("H"), strict=True):
+                    if member.holder(index, position) == worker:
+                        group.put_back(member, [(position, position + 1)], attempt)
 
     async def settle(self, dispatcher: Dispatcher, request: SettleLeases) -> list[Lease]:
         """Apply a verdict durably, and return the leases on which it had no effect."""
@@ -147,7 +165,8 @@ class PullMember:
         member, runs = self.subscription, [(lease.position, lease.position + 1)]
         group = dispatcher.group(self._group)
         before = group.queue.leases(*runs[0])
-        group.resume(member, runs, lease.attempt, lease.since_ms)
+        stage = Stage.CLAIMED if request.cooperative else Stage.STARTED
+        group.resume(member, runs, lease.attempt, lease.since_ms, stage)
         if group.queue.leases(*runs[0]) != before:
             member.set_holder(request.partition, lease.position, request.worker)
         # Another worker may have the same receipt, after a release or a failover.
@@ -171,7 +190,11 @@ class PullMember:
             group.extend(member, runs, lease.attempt, request.ms or 0)
         except LeaseLost:
             return False
-        if request.release == "unstarted":
+        if request.claims:
+            if not group.queue.leases(*runs[0]):
+                return False  # It was erased, which only a started event may ignore.
+            group.claim(member, runs, lease.attempt, lease.since_ms)
+        elif request.release == "unstarted":
             group.put_back(member, runs, lease.attempt)
         elif request.release == "interrupted":
             group.give_back(member, runs, lease.attempt, cause="interrupted", since_ms=0)

@@ -57,8 +57,8 @@ class PullServer:
     async def _pull(self, node: str, request: Pull) -> Pulled:
         key, frames = (request.topic, request.group), []
         async with self._member(key, request.mode or "shared", request.start) as member:
-            if request.limit:
-                frames = await member.take(request.limit, request.worker)
+            if request.limit or request.serial:
+                frames = await member.take(request)
             elif node == self._me or self._watches[node] < WATCHES_MAX:
                 self._watches[node] += 1
                 try:

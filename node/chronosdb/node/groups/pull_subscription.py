@@ -6,15 +6,19 @@ from collections import defaultdict
 from collections.abc import Callable
 from typing import Final
 
+import trio
 from typing_extensions import override
 
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.partition.views.roster import PULLERS
+from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
 
 #: The entries of ended leases that a partition may have, beyond as many as there are leases.
 _STALE_MAX: Final = 1024
 _ALL_POSITIONS: Final = (0, 2**62)
+#: A cooperative worker starts or releases an event within 200 ms. The rest is for the network.
+_BUFFERED_S: Final = 0.7
 
 
 class PullSubscription(Subscription):
@@ -34,6 +38,15 @@ class PullSubscription(Subscription):
         self.puller: m.WorkerInfo | None = None
         #: The process that last pulled an event, by partition and position.
         self._holders = defaultdict[int, dict[int, m.WorkerInfo]](dict)
+        #: When no worker has an event of a partition in its buffer any more.
+        self._emptied_s: dict[int, float] = {}
+
+    @override
+    async def inquire(self, partition: int, *, release: bool = False) -> RunSet:
+        """Nobody can ask these workers, but they empty their buffers by themselves."""
+        if release and partition in self._emptied_s:
+            await trio.sleep_until(self._emptied_s[partition])
+        return RunSet()
 
     @override
     def holder(self, partition: int, position: int) -> m.WorkerInfo:
@@ -43,6 +56,8 @@ class PullSubscription(Subscription):
     def deliver(self, message: m.Deliver, count: int) -> None:
         holders = self._holders[message.partition]
         holders.update(dict.fromkeys(message.positions.cast("q"), self.puller or self.worker))
+        if self.cooperative:
+            self._emptied_s[message.partition] = trio.current_time() + _BUFFERED_S
         super().deliver(message, count)
 
     def set_holder(self, partition: int, position: int, worker: m.WorkerInfo | None) -> None:

@@ -64,7 +64,10 @@ class Puller:
         Return none after `request.wait_ms`, or if there is no room any more.
         """
         key = (request.topic, request.group)
+        await self._broker.ensure_dead_letter_topic(request.topic)
         await self._prepare(request.topic)
+        if request.cooperative or request.serial:
+            require_level(self._metadata.view, FeatureLevel.V4, "a cooperative or numbered pull")
         if request.mode == "fair":  # An older node cannot decode this mode.
             require_level(self._metadata.view, FeatureLevel.V2, "a fair group")
         with suppress(NotFound):
@@ -73,6 +76,10 @@ class Puller:
             if request.mode not in {None, mode}:
                 raise Conflict(f"group {request.group!r} has the mode {mode!r}; omit the mode")
             request = replace(request, mode=mode)
+            if request.serial and request.serial.number > request.serial.received + 1:
+                await self._take_back(replace(request, limit=0))
+        if not request.limit:
+            return []
         frames = await self._take(self._leaders(request.topic), request, room)
         return frames or await self._wait_and_take(request, room)
 
@@ -83,6 +90,18 @@ class Puller:
         if not request.counts and leader != self._fanout.me:
             require_level(self._metadata.view, FeatureLevel.V2, "a nack that does not count")
         return (await self._router.request(leader, request, LeasesLost, PULL)).leases
+
+    async def _take_back(self, request: Pull) -> None:
+        """Tell every leader of a lost response. One that fails is left to the ack timeout."""
+        leaders = self._leaders(request.topic)
+
+        async def tell(node: str) -> None:
+            with suppress(ChronosError):
+                await self._router.request(node, request, Pulled, PULL)
+
+        async with trio.open_nursery() as nursery:
+            for node in leaders:
+                nursery.start_soon(tell, node)
 
     async def _wait_and_take(self, request: Pull, room: Callable[[], int]) -> list[m.Deliver]:
         deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
@@ -142,7 +161,8 @@ class Puller:
 
     async def _watch(self, request: Pull) -> list[str]:
         """Wait for a moment, and return early with the leaders that have an event."""
-        watch, leaders = replace(request, limit=0, wait_ms=_WATCH_MS), self._leaders(request.topic)
+        watch = replace(request, limit=0, wait_ms=_WATCH_MS, serial=None)
+        leaders = self._leaders(request.topic)
         ready: list[str] = []
 
         async def ask(node: str) -> None:

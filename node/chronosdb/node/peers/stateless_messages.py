@@ -29,6 +29,13 @@ class Lease(NamedTuple):
     since_ms: Millis
 
 
+class Serial(NamedTuple):
+    """The number of a worker's pull, and that of the last pull whose response it has received."""
+
+    number: Count
+    received: Count
+
+
 class Pull(Message, frozen=True, array_like=True, tag=240):
     """Lease up to `limit` events of a group. Response: `Pulled`.
 
@@ -43,12 +50,16 @@ class Pull(Message, frozen=True, array_like=True, tag=240):
     wait_ms: Annotated[int, Meta(ge=0, le=MAX_WAIT_MS)]
     #: The process that gets the events. Nodes below 0.4.0 ignore this.
     worker: m.WorkerInfo | None = None
+    #: Whether the worker claims suspects, and starts or releases other events at once. This and
+    #: the next field need feature level 4.
+    cooperative: bool = False
+    serial: Serial | None = None
 
 
 class Pulled(Message, frozen=True, array_like=True, tag=241):
     """The leased events, and whether more are ready."""
 
-    frames: list[m.Deliver]
+    frames: list[m.Deliver | m.DeliverSuspects]
     ready: bool
 
 
@@ -72,6 +83,9 @@ class SettleLeases(Message, frozen=True, array_like=True, tag=242):
     release: Literal["unstarted", "interrupted"] | None = None
     #: If given, a lease that another worker has pulled counts as lost.
     worker: m.WorkerInfo | None = None
+    #: As in `Pull`, and whether an extension also claims the events.
+    cooperative: bool = False
+    claims: bool = False
 
 
 class LeasesLost(Message, frozen=True, array_like=True, tag=243):

@@ -52,6 +52,11 @@ NEEDS = {
     "ack": ("consume group", {"receipts": []}),
     "nack": ("consume group", {"receipts": []}),
     "release": ("consume group", {"receipts": []}),
+    "claim": ("consume group", {"receipts": []}),
+    "leave": (
+        "consume group",
+        {"worker": {"host": "h", "pid": 1, "member": "m"}, "serial": 1, "received": 0},
+    ),
     "extend": ("consume group", {"receipts": [], "lease": 1}),
     "list_groups": ("describe topic", None),
     "get_group": ("describe group", None),

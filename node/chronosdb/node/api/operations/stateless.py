@@ -15,6 +15,7 @@ from chronosdb.node.peers.stateless_messages import (
     Pull,
     PullMode,
     ReplayPage,
+    Serial,
     SettleLeases,
     Verdict,
 )
@@ -27,6 +28,7 @@ __all__ = [
     "Pull",
     "PullMode",
     "ReplayPage",
+    "Serial",
     "SettleLeases",
     "StatelessOperations",
     "Verdict",

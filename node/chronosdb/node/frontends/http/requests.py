@@ -64,7 +64,8 @@ class Requests:
         except Exception:
             logger.exception("unexpected error in %s %s", endpoint.method, endpoint.path)
             raise HttpError(500, "internal", "unexpected error; see the node's log") from None
-        return Response(body, media_type="application/json")
+        headers = {"chronos-feature-level": f"{self._service.feature_level:d}"}
+        return Response(body, headers=headers, media_type="application/json")
 
     async def _call(self, endpoint: Endpoint, request: Request) -> Any:
         revoked = Future[m.Message]()

@@ -28,7 +28,7 @@ from chronosdb.node.partition.stored.records import Handover, Run, pack_runs, un
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.roster import LEGACY, PULLERS, Roster
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.sched import GroupQueue, Lease, RunSet
+from chronosdb.sched import GroupQueue, Lease, RunSet, Stage
 
 #: How long a member keeps its leases without a connection. A killed worker's events wait this long.
 RECONNECT_MS: Final = 500
@@ -162,7 +162,14 @@ class Grace:
             self._track(member)
             self._ask(member)
 
-    def resume(self, member: Member, runs: Iterable[Run], attempt: int, lease_ms: int = 0) -> None:
+    def resume(
+        self,
+        member: Member,
+        runs: Iterable[Run],
+        attempt: int,
+        lease_ms: int = 0,
+        stage: Stage = Stage.STARTED,
+    ) -> None:
         """Give a member the leases that it has from a former leader or connection, if it still may."""
         is_awaited = member.entry in self._awaited
         if not is_awaited and self._answered.get(member.id, True):
@@ -176,7 +183,7 @@ class Grace:
             return is_awaited and held.attempt < attempt
 
         deadline_ms = self._host.now_ms() + (lease_ms or self._queue.policy.ack_timeout_ms)
-        lease = Lease(member.id, attempt, deadline_ms)
+        lease = Lease(member.id, attempt, deadline_ms, stage=stage)
         fired = self._host.committer.end_position
         for start, stop in runs:
             if start < fired:

@@ -28,6 +28,7 @@ from chronosdb.sched import (
     GroupQueue,
     RetryPolicy,
     RetryRows,
+    Stage,
 )
 from chronosdb.wire.errors import ChronosError, LeaseLost, NotLeader, Overloaded
 from chronosdb.wire.messages import Deliver, DeliverSuspects, ErrorTrace, ReleaseCause
@@ -164,10 +165,17 @@ class Group:
         if not pool.members:
             self.reader.release()
 
-    def resume(self, member: Member, runs: Iterable[Run], attempt: int, since_ms: int) -> None:
+    def resume(
+        self,
+        member: Member,
+        runs: Iterable[Run],
+        attempt: int,
+        since_ms: int,
+        stage: Stage = Stage.STARTED,
+    ) -> None:
         """Let a request use a lease of a former leader or connection, before any report of it."""
         if since_ms and self._is_current(since_ms):
-            self.grace.resume(member, runs, attempt)
+            self.grace.resume(member, runs, attempt, stage=stage)
 
     def resumed(self, member: Member) -> None:
         """Let a member's resumed leases count for the group's order and limits."""

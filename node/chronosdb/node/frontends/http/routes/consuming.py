@@ -9,7 +9,7 @@ from collections import defaultdict
 from contextlib import suppress
 from typing import Annotated, Any, Final, TypeAlias
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from chronosdb.client.arguments import span_ms
 from chronosdb.node.api.access import Action
@@ -19,6 +19,7 @@ from chronosdb.node.api.operations.stateless import (
     Lease,
     Pull,
     PullMode,
+    Serial,
     SettleLeases,
     Verdict,
 )
@@ -40,7 +41,7 @@ from chronosdb.wire.errors import (
     InvalidArgument,
     LeaseLost,
 )
-from chronosdb.wire.messages import WorkerInfo
+from chronosdb.wire.messages import DeliverSuspects, WorkerInfo
 from chronosdb.wire.text import quoted
 from chronosdb.wire.traces import bounded_reason, bounded_trace
 
@@ -51,6 +52,8 @@ _RECEIPT: Final = struct.Struct("<HqHq")
 
 
 _Label: TypeAlias = Annotated[str, Meta(max_length=limits.MAX_LABEL_CHARS)]
+_Number: TypeAlias = Annotated[int, Meta(ge=0, lt=2**53)]
+_Receipts: TypeAlias = Annotated[list[str], Meta(max_length=MAX_PULL_EVENTS)]
 
 
 class WorkerName(Input):
@@ -60,6 +63,7 @@ class WorkerName(Input):
     pid: Annotated[int, Meta(ge=0, lt=2**32)]
     client: Annotated[str, Meta(max_length=limits.MAX_CLIENT_NAME_CHARS)] | None = None
     member: Annotated[str, Meta(max_length=limits.MAX_MEMBER_CHARS)] | None = None
+    cooperative: bool | None = None
 
 
 class PullOptions(Input):
@@ -73,6 +77,17 @@ class PullOptions(Input):
     mode: PullMode | None = None
     start: Time = "earliest"
     worker: WorkerName | None = None
+    serial: _Number = 0
+    received: _Number | None = None
+    acks: _Receipts | None = None
+
+
+class Departure(Input):
+    """A worker that stops, with the `serial` and `received` that its next pull would have."""
+
+    worker: WorkerName
+    serial: _Number
+    received: _Number
 
 
 class Delivery(Event):
@@ -82,6 +97,7 @@ class Delivery(Event):
     attempt: int
     position: int
     lease_ms: int
+    suspicion: int | UnsetType = UNSET
 
 
 class Deliveries(Output):
@@ -93,7 +109,7 @@ class Deliveries(Output):
 class Receipts(Input):
     """The receipts of pulled events."""
 
-    receipts: Annotated[list[str], Meta(max_length=MAX_PULL_EVENTS)]
+    receipts: _Receipts
 
 
 class Leases(Receipts, kw_only=True):
@@ -139,10 +155,14 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
     """Lease due events, creating the group if necessary."""
     start = group_position("start", body.start, call.now_ms())
     wait_ms = span_ms("wait", body.wait, MAX_WAIT_MS)
-    request = Pull(topic, group, body.mode, start, body.limit, wait_ms, _info(body.worker))
+    worker = _info(body.worker), bool(body.worker and body.worker.cooperative), _serial(body)
+    request = Pull(topic, group, body.mode, start, body.limit, wait_ms, *worker)
+    if body.acks:
+        await _settle(call, topic, group, Receipts(body.acks), "ack")
     events = []
     for frame in await call.retry(call.session.pull, request):
         batch, attempts = EventBatch(frame.batch), frame.attempts.cast("H")
+        levels = frame.suspicion if isinstance(frame, DeliverSuspects) else None
         for i, position in enumerate(frame.positions.cast("q")):
             lease = Lease(position, attempts[i], frame.since_ms)
             events.append(
@@ -154,9 +174,23 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
                     attempt=lease.attempt,
                     position=position,
                     lease_ms=frame.lease_ms,
+                    suspicion=levels[i] if levels and levels[i] else UNSET,
                 )
             )
     return Deliveries(events)
+
+
+@routes.post(GROUP + "/leave")
+async def leave(call: Call, topic: Name, group: Name, body: Departure) -> None:
+    """Give up a worker's open pull, and take back the events of responses that it did not get."""
+    request = Pull(topic, group, None, "earliest", 0, 0, _info(body.worker), serial=_serial(body))
+    await call.retry(call.session.pull, request)
+
+
+@routes.post(GROUP + "/claim")
+async def claim(call: Call, topic: Name, group: Name, body: Leases) -> None:
+    """Mark events that have a `suspicion` as started. Do not start those in `details.lost`."""
+    await _settle(call, topic, group, body, "extend", claims=True)
 
 
 @routes.post(GROUP + "/ack")
@@ -204,7 +238,8 @@ async def _settle(
 ) -> None:
     """Send a `SettleLeases` with these `fields` to each partition concerned."""
     call.require(Action.CONSUME, topic, group)
-    worker = _info(body.worker) if isinstance(body, Leases) else None
+    if isinstance(body, Leases) and body.worker is not None:
+        fields |= {"worker": _info(body.worker), "cooperative": bool(body.worker.cooperative)}
     leases = defaultdict[int, dict[Lease, str]](dict)
     for receipt in body.receipts:
         partition, lease = _parse(topic, group, receipt)
@@ -213,7 +248,7 @@ async def _settle(
 
     async def settle(index: int) -> None:
         request = SettleLeases(
-            topic, group, index, list(leases[index]), verdict, ms, reason, worker=worker, **fields
+            topic, group, index, list(leases[index]), verdict, ms, reason, **fields
         )
         ended = await call.retry(call.session.settle_leases, request)
         lost.extend(leases[index][lease] for lease in ended)
@@ -226,6 +261,16 @@ async def _settle(
             " others",
             details={"lost": sorted(lost)},
         )
+
+
+def _serial(body: PullOptions | Departure) -> Serial | None:
+    if not body.serial and body.received is None:
+        return None
+    if body.worker is None or not body.worker.member:
+        raise InvalidArgument("serial needs a worker with a member, which is new at each start")
+    if body.received is None or body.received >= body.serial:
+        raise InvalidArgument("give serial with a lower received; the first pull has 1 and 0")
+    return Serial(body.serial, body.received)
 
 
 def _info(name: WorkerName | None) -> WorkerInfo | None:

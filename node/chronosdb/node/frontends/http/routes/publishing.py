@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
-from typing import Annotated, Final, Literal
+from hashlib import blake2b
+from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 
 import trio
-from msgspec import Meta
+from msgspec import Meta, msgpack
 
 from chronosdb.client.arguments import check_acks, expiry_time
 from chronosdb.client.publishing.ids import IdGenerator
@@ -45,6 +46,8 @@ _EVENTS_MAX: Final = 10_000
 _BATCH_BYTES: Final = 1024 * 1024
 _EVENTS_PER_TURN: Final = 128
 
+_Acks: TypeAlias = Literal["leader", "quorum", "all"]
+
 
 class NewEvent(NewContent):
     """An event with one of `payload`, `payload_base64` and `json`. By default it is due now."""
@@ -55,6 +58,9 @@ class NewEvent(NewContent):
     after: Duration | None = None
     expires_at: Time | None = None
     expires_after: Duration | None = None
+    acks: _Acks | None = None
+    replace: bool | None = None
+    idempotency_key: Annotated[str, Meta(min_length=1, max_length=255)] | None = None
 
 
 class NewEvents(Input):
@@ -66,8 +72,18 @@ class NewEvents(Input):
 class PublishOptions(Input):
     """The replicas to wait for, and whether to replace pending events that have the same ids."""
 
-    acks: Literal["leader", "quorum", "all"] | None = None
+    acks: _Acks | None = None
     replace: bool = False
+    retry: bool = True
+
+
+class _Item(NamedTuple):
+    """A validated event. Only events with equal `acks` and `replace` can share a batch."""
+
+    row: Row
+    acks: _Acks | None
+    replace: bool
+    idempotency_key: str | None
 
 
 class Published(Output):
@@ -91,10 +107,10 @@ class PublishedBatch(Output):
 async def publish(call: Call, topic: Name, query: PublishOptions, body: NewEvent) -> Published:
     """Publish an event, and respond once it is durable.
 
-    With a `message_id`, the request is safe to repeat.
+    With a `message_id`, the request is safe to repeat. `replace` also needs an `idempotency_key`.
     """
-    row = _row(body, _new_ids(call, 1)[0], query, call.now_ms())
-    return (await _store(call, topic, [row], query))[0]
+    item = _item(body, _new_ids(call, 1)[0], query, call.now_ms())
+    return (await _store(call, topic, [item], retry=query.retry))[0]
 
 
 @routes.post("/topics/{topic}/batch")
@@ -106,32 +122,33 @@ async def publish_batch(
     The request is not atomic. After an error, `details.stored` lists the indices of the events
     that are known to be stored, and `details.results` has their results if there are any.
     """
-    rows, now_ms = [], call.now_ms()
+    items, now_ms = [], call.now_ms()
     for index, new_id in enumerate(_new_ids(call, len(body.events))):
         try:
-            rows.append(_row(body.events[index], new_id, query, now_ms))
+            items.append(_item(body.events[index], new_id, query, now_ms))
         except InvalidArgument as error:
             raise InvalidArgument(f"events[{index}]: {error}", details={"stored": []}) from None
         if not index % _EVENTS_PER_TURN:
             await trio.lowlevel.checkpoint()
-    return PublishedBatch(await _store(call, topic, rows, query))
+    return PublishedBatch(await _store(call, topic, items, retry=query.retry))
 
 
 def _new_ids(call: Call, count: int) -> list[str]:
     return IdGenerator(Seams(now_ms=call.now_ms, random_bytes=call.random.randbytes)).take(count)
 
 
-def _row(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> Row:
+def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> _Item:
     message_id = as_text(one_of(message_id=event.message_id, id=event.id))
-    if options.replace and message_id is None:
+    replace = options.replace if event.replace is None else event.replace
+    if replace and message_id is None:
         raise InvalidArgument("replace needs the message_id of the event to replace")
     due = due_ms(event.at, event.after, now_ms)
     one_of(expires_at=event.expires_at, expires_after=event.expires_after)
     expires = time_ms("expires_at", event.expires_at, now_ms)
     if expires is None:
         expires = expiry_time(None, event.expires_after, due, lambda: now_ms)
-    return Row(
-        check_message_id(message_id or new_id),
+    row = Row(
+        check_message_id(message_id or event.idempotency_key or new_id),
         NOW if due is None else due,
         event.raw_key() or b"",
         event.raw_meta(),
@@ -139,37 +156,37 @@ def _row(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) -> 
         RELATIVE if due is None or event.at is None else 0,
         None if expires is None else check_expiry(expires, due),
     )
+    return _Item(row, event.acks or options.acks, replace, event.idempotency_key)
 
 
-async def _store(
-    call: Call, topic: str, rows: list[Row], options: PublishOptions
-) -> list[Published]:
+async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> list[Published]:
     count = len(await call.partitions(Action.PUBLISH, topic))
     try:
         call.session.policy.charge(0)
     except Overloaded as error:
         raise HttpError(429, error.code, error.message) from None
-    routed = defaultdict[int, list[int]](list)
+    rows, routed = [item.row for item in items], defaultdict[int, list[int]](list)
     for index, row in enumerate(rows):
         routed[partition_for(row.key or None, row.message_id, count)].append(index)
     results: dict[int, Published] = {}
-    acks, now_ms = check_acks(options.acks), call.now_ms()
+    now_ms = call.now_ms()
     dues = [now_ms if row.due_ms == NOW else row.due_ms for row in rows]
 
     async def store(partition: int) -> None:
-        for indices in _batches(rows, routed[partition]):
-            send = call.session.publish
-            if options.replace:
-                send = partial(call.session.replace, token=call.random.randbytes(16))
-            batch = encode_batch([rows[i] for i in indices])
-            done = await call.retry(send, topic, partition, batch, acks=acks, partitions=count)
+        for indices in _batches(items, routed[partition]):
+            send, some = call.session.publish, [items[i] for i in indices]
+            if some[0].replace:
+                send = partial(call.session.replace, token=_token(call, some))
+            batch, acks = encode_batch([item.row for item in some]), check_acks(some[0].acks)
+            attempt = partial(send, topic, partition, batch, acks=acks, partitions=count)
+            done = await (call.retry(attempt) if retry else attempt())
             for n, i in enumerate(indices):
                 due = None if done.duplicates[n] else dues[i]
                 placement = done.offsets[n], done.duplicates[n], done.states[n]
                 results[i] = Published(rows[i].message_id.decode(), partition, *placement, due)
 
     try:
-        await each(routed, store)
+        await (each(routed, store) if retry else _try_each(routed, store, count))
     except ChronosError as error:
         stored = sorted(results)
         error.details = error.details | {"stored": stored}
@@ -179,13 +196,44 @@ async def _store(
     return [results[index] for index in range(len(rows))]
 
 
-def _batches(rows: list[Row], indices: list[int]) -> Iterator[list[int]]:
-    """Split the indices of one partition's events into batches of limited size."""
+async def _try_each(
+    partitions: Iterable[int], store: Callable[[int], Awaitable[None]], count: int
+) -> None:
+    """Try every partition before raising a temporary error, which then names their `count`."""
+
+    async def attempt(partition: int) -> ChronosError | None:
+        try:
+            await store(partition)
+        except ChronosError as error:
+            if not error.retryable:
+                raise
+            return error
+        return None
+
+    for failure in filter(None, await each(partitions, attempt)):
+        failure.details = failure.details | {"partitions": count}
+        raise failure
+
+
+def _token(call: Call, items: list[_Item]) -> bytes:
+    """Return the token by which a partition recognizes a batch that it has already stored."""
+    if items[0].idempotency_key is None:
+        return call.random.randbytes(16)
+    names = [(item.row.message_id, item.idempotency_key) for item in items]
+    return blake2b(msgpack.encode(names), digest_size=16).digest()
+
+
+def _kind(item: _Item) -> object:
+    return item.acks, item.replace, item.replace and item.idempotency_key is None
+
+
+def _batches(items: list[_Item], indices: list[int]) -> Iterator[list[int]]:
+    """Split the indices of one partition's events into batches of one kind and limited size."""
     first = nbytes = 0
     for n, index in enumerate(indices):
-        row = rows[index]
+        row, differs = items[index].row, _kind(items[index]) != _kind(items[indices[first]])
         size = len(row.message_id) + len(row.key) + len(row.meta) + len(row.payload)
-        if nbytes and nbytes + size > _BATCH_BYTES:
+        if differs or (nbytes and nbytes + size > _BATCH_BYTES):
             yield indices[first:n]
             first, nbytes = n, 0
         nbytes += size
