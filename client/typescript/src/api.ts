@@ -33,6 +33,7 @@ interface Request<R extends Route> {
   dedicated?: boolean;
   /** Without a response in this time, later requests go to the next node. This one waits on. */
   patienceMs?: number;
+  signal?: AbortSignal;
 }
 
 /** A node retries for 10 s before it responds with an error. A silent one is then given up. */
@@ -48,6 +49,8 @@ export class Api {
   readonly timeoutMs: number;
   readonly #links: readonly Link[];
   #current = 0;
+  /** The feature level in the latest response; undefined until a node has responded. */
+  #level: number | undefined;
   #isClosed = false;
 
   constructor(links: readonly Link[], timeoutMs: number) {
@@ -57,6 +60,11 @@ export class Api {
 
   get nodes(): number {
     return this.#links.length;
+  }
+
+  /** Whether every node knows cooperative workers, numbered pulls and options of single events. */
+  get hasLevel4(): boolean {
+    return (this.#level ?? 0) >= 4;
   }
 
   /** Make a request that is safe to repeat. */
@@ -99,7 +107,10 @@ export class Api {
     };
     const timer = request.patienceMs ? setTimeout(moveOn, request.patienceMs) : undefined;
     try {
-      return decode(link, await link.exchange(encode(route, request), timeoutMs)) as Result<R>;
+      const reply = await link.exchange(encode(route, request), timeoutMs);
+      const result = decode(link, reply, this.#level !== undefined) as Result<R>;
+      if (reply.status === 200) this.#level = reply.level;
+      return result;
     } catch (error) {
       if (isRetryable(error)) moveOn();
       throw error;
@@ -134,10 +145,11 @@ function encode<R extends Route>(route: R, request: Request<R>): Exchange {
     target: query.size > 0 ? `${path}?${query.toString()}` : path,
     body: typeof body === "object" ? stringify("the request", body) : body,
     dedicated,
+    signal: request.signal,
   };
 }
 
-function decode(link: Link, { status, text }: Reply): unknown {
+function decode(link: Link, { status, text }: Reply, hasConnected: boolean): unknown {
   if (status === 204) return undefined;
   let value: unknown;
   try {
@@ -150,8 +162,13 @@ function decode(link: Link, { status, text }: Reply): unknown {
     const { code, detail, retryable, details } = value as Schemas["ProblemDetails"];
     throw new ChronosError(code as ErrorCode, detail, { retryable, status, details });
   }
-  // A proxy responds like this for a node that is down.
-  const retryable = status === 429 || status >= 500;
+  if (status === 413) {
+    const message = `a proxy at ${link.name} refuses a request of this size; raise its body limit`;
+    throw new ChronosError("too_large", message, { status });
+  }
+  // A proxy responds like this for a node that is down. At first, 404 means that the URL is wrong.
+  const retryable =
+    [408, 429].includes(status) || status >= 500 || (status === 404 && hasConnected);
   const message = `${link.name} did not respond as a node does: status ${status}, ${shown(text)}`;
   throw new ChronosError(retryable ? "connection_lost" : "protocol", message, {
     retryable,

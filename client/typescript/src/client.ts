@@ -1,8 +1,11 @@
+import { randomBytes } from "node:crypto";
 import type { Api, Body, Schemas } from "./api.js";
 import { decodeContent, encodeKey, type Key } from "./content.js";
 import { ChronosError } from "./errors.js";
 import { decodeEvent, encodeDue, withId } from "./events.js";
-import type { Due, NewEvent, Published, StoredEvent, Story } from "./events.js";
+import type { Due, NewEvent, Published, ReplayedEvent, StoredEvent, Story } from "./events.js";
+import { DeadLetters } from "./letters.js";
+import { changeAll, PAGE_EVENTS, pages, type Affected } from "./paging.js";
 import { Publisher, type PublishOptions } from "./publisher.js";
 import { Schedules } from "./schedules.js";
 import { checkFields, text, time, type Time } from "./values.js";
@@ -33,11 +36,21 @@ export interface Filter {
   key?: Key;
 }
 
-const PAGE_EVENTS = 500;
+/** The events of a bulk cancel. Without a filter, set `all`. */
+export interface Selection extends Filter, CancelOptions {
+  all?: boolean;
+  dry_run?: boolean;
+}
+
+export interface ReplayOptions extends Filter {
+  /** The time that orders the events, and that `start` and `end` limit. The default is "fired". */
+  by?: "published" | "scheduled" | "fired" | "cancelled";
+}
 
 /** A connection to a cluster, which `connect` returns. Share one within a process. */
 export class Client {
   readonly schedules: Schedules;
+  readonly deadLetters: DeadLetters;
   readonly #api: Api;
   readonly #publisher: Publisher;
   readonly #workers = new Set<Worker>();
@@ -47,6 +60,7 @@ export class Client {
     this.#api = api;
     this.#publisher = new Publisher(api);
     this.schedules = new Schedules(api);
+    this.deadLetters = new DeadLetters(api);
   }
 
   /** Create a topic, or confirm that an identical one exists. */
@@ -127,16 +141,61 @@ export class Client {
 
   /** List pending events in order of due time. */
   async *pending<T>(topic: string, filter: Filter = {}): AsyncGenerator<StoredEvent<T>, void> {
-    const where = encodeFilter(filter);
-    for (let cursor: string | null = ""; cursor !== null;) {
-      const request = { path: { topic }, query: { ...where, cursor, limit: PAGE_EVENTS } };
-      const page: Schemas["EventPage"] = await this.#api.call(
-        "GET /topics/{topic}/events",
-        request,
-      );
+    const query = { ...encodeFilter(filter), limit: PAGE_EVENTS };
+    const read = (cursor: string) =>
+      this.#api.call("GET /topics/{topic}/events", {
+        path: { topic },
+        query: { ...query, cursor },
+      });
+    for await (const page of pages(read)) {
       for (const event of page.events) yield decodeEvent(event);
-      cursor = page.next;
     }
+  }
+
+  /** Read stored events, whatever their state. No group is affected. */
+  async *replay<T>(
+    topic: string,
+    options: ReplayOptions = {},
+  ): AsyncGenerator<ReplayedEvent<T>, void> {
+    checkFields("the options", options, ["by", "start", "end", "key"]);
+    const { by = "fired", ...filter } = options;
+    const query = { ...encodeFilter(filter), by, limit: PAGE_EVENTS };
+    const read = (cursor: string) =>
+      this.#api.call("GET /topics/{topic}/replay", {
+        path: { topic },
+        query: { ...query, cursor },
+      });
+    for await (const page of pages(read)) {
+      for (const event of page.events) yield decodeContent(withId(event));
+    }
+  }
+
+  /** Cancel many pending events. A restore can undo that, given the `cancel_id`. */
+  async cancelWhere(
+    topic: string,
+    selection: Selection,
+  ): Promise<Affected & { cancel_id?: string }> {
+    checkFields("the selection", selection, [
+      "start",
+      "end",
+      "key",
+      "all",
+      "dry_run",
+      "queued",
+      "retries",
+    ]);
+    const { start, end, key, ...flags } = selection;
+    const where = { ...encodeFilter({ start, end, key }), ...flags };
+    // Chosen here, so that it also covers the events of a request whose response is lost.
+    const ownId = this.#api.hasLevel4 ? randomBytes(16).toString("hex") : undefined;
+    let cancel_id: string | undefined;
+    const total = await changeAll(async (cursor) => {
+      const request = { path: { topic }, body: { ...where, cursor, cancel_id: ownId } };
+      const page = await this.#api.call("POST /topics/{topic}/cancel", request);
+      cancel_id = page.cancel_id ?? cancel_id;
+      return page;
+    });
+    return { ...total, cancel_id };
   }
 
   async countPending(topic: string, filter: Filter = {}): Promise<number> {

@@ -16,7 +16,8 @@ export type ErrorCode =
   | "protocol"
   | "timeout"
   | "tls"
-  | "too_large";
+  | "too_large"
+  | "worker_stuck";
 
 interface Context {
   retryable?: boolean;
@@ -50,6 +51,20 @@ export class ChronosError extends Error {
     const message = change.message ?? this.message;
     return new ChronosError(code, message, cause ? { ...context, cause } : context);
   }
+}
+
+recognizeCopies(ChronosError, "ChronosError");
+
+/** Make `instanceof` also accept this class of another copy of the package, as in a bundle. */
+export function recognizeCopies(type: { prototype: object }, name: string): void {
+  const brand = Symbol.for(`chronosdb.${name}`);
+  Object.defineProperty(type.prototype, brand, { value: true });
+  Object.defineProperty(type, Symbol.hasInstance, {
+    value(this: object, value: unknown): boolean {
+      if (this === type) return brand in Object(value);
+      return Function.prototype[Symbol.hasInstance].call(this, value);
+    },
+  });
 }
 
 export function invalid(message: string): ChronosError {

@@ -27,13 +27,17 @@ export interface NewEvent extends NewContent, Due {
   expires_after?: Duration;
 }
 
-type WithId<Stored> = Omit<Stored, "message_id"> & { readonly id: string };
+export type WithId<Stored> = Omit<Stored, "message_id"> & { readonly id: string };
 
 export type StoredEvent<T = unknown> = Decoded<WithId<Schemas["Event"]>, T>;
 /** An event with its outcome and failed attempts in each group. */
 export type Story<T = unknown> = Decoded<WithId<Schemas["Story"]>, T>;
+export type ReplayedEvent<T = unknown> = Decoded<WithId<Schemas["ReplayedEvent"]>, T>;
 /** An event in a handler. */
-export type Delivery<T = unknown> = Decoded<Omit<WithId<Schemas["Delivery"]>, "receipt">, T>;
+export type Delivery<T = unknown> = Decoded<
+  Omit<WithId<Schemas["Delivery"]>, "receipt" | "suspicion">,
+  T
+>;
 /** Where an event is stored. For a duplicate, `offset` and `state` are the original's. */
 export type Published = WithId<Schemas["Published"]>;
 

@@ -1,9 +1,12 @@
 export type { CancelOptions, CancelOutcome, Client, Filter, Lookup } from "./client.js";
-export type { RescheduleOutcome, Topic, TopicOptions } from "./client.js";
+export type { ReplayOptions, RescheduleOutcome, Selection, Topic, TopicOptions } from "./client.js";
 export { connect, type ConnectOptions } from "./connect.js";
 export type { Content, Key, Meta, NewContent } from "./content.js";
 export { ChronosError, type ErrorCode } from "./errors.js";
 export type { Delivery, Due, NewEvent, Published, StoredEvent, Story } from "./events.js";
+export type { ReplayedEvent } from "./events.js";
+export type { DeadLetter, DeadLetters, LetterFilter, LetterSelection } from "./letters.js";
+export type { Affected } from "./paging.js";
 export type { TlsOptions } from "./link.js";
 export type { PublishOptions } from "./publisher.js";
 export type { NewSchedule, Schedule, Schedules } from "./schedules.js";

@@ -15,11 +15,14 @@ export interface Exchange {
   body: string | undefined;
   /** Whether it must not queue for a connection, or make others queue. */
   dedicated: boolean;
+  signal: AbortSignal | undefined;
 }
 
 export interface Reply {
   status: number;
   text: string;
+  /** The cluster's feature level; 0 if the node is too old to say. */
+  level: number;
 }
 
 const SHARED_CONNECTIONS = 32;
@@ -27,6 +30,8 @@ const SHARED_CONNECTIONS = 32;
 const IDLE_MS = 60_000;
 /** A page has up to 8 MiB of payloads, and JSON can take six bytes for one. */
 const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
+/** A timer that is this late shows that the event loop was blocked. */
+const BLOCKED_MS = 100;
 const TLS_FAILURE = /CERT|^EPROTO$|^ERR_(TLS|SSL)_|^UNABLE_TO_/;
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
 
@@ -60,16 +65,19 @@ export class Link {
   }
 
   /** Return the response, whatever its status, or throw a retryable error if there is none. */
-  exchange({ method, target, body, dedicated }: Exchange, timeoutMs: number): Promise<Reply> {
+  exchange(
+    { method, target, body, dedicated, signal }: Exchange,
+    timeoutMs: number,
+  ): Promise<Reply> {
     return new Promise((resolve, reject) => {
       const agent = dedicated ? this.#dedicated : this.#shared;
       const options = { method, path: this.#prefix + target, headers: this.#headers, agent };
       const request = this.#protocol.request({ ...this.#address, ...options });
       const fail = (code: ErrorCode, problem: string, cause?: NodeJS.ErrnoException) => {
-        clearTimeout(timer);
+        end();
         request.destroy();
         const details = NOT_CONNECTED.includes(cause?.code ?? "") ? { sent: false } : {};
-        const context = { retryable: true, details, ...(cause && { cause }) };
+        const context = { retryable: code !== "closed", details, ...(cause && { cause }) };
         reject(new ChronosError(code, `${this.name}: ${problem}`, context));
       };
       const broken = (error: NodeJS.ErrnoException) => {
@@ -80,7 +88,13 @@ export class Link {
           fail("protocol", "this is not HTTP; give the node's HTTP port, by default 8080", error);
         } else fail("connection_lost", problem, error);
       };
-      const timer = setTimeout(() => fail("timeout", `no response in ${timeoutMs} ms`), timeoutMs);
+      const abort = () => fail("closed", "the worker stopped before the response");
+      const cancel = afterIdle(timeoutMs, () => fail("timeout", `no response in ${timeoutMs} ms`));
+      const end = () => {
+        cancel();
+        signal?.removeEventListener("abort", abort);
+      };
+      signal?.addEventListener("abort", abort);
       request.on("error", broken).on("response", (response) => {
         const chunks: Buffer[] = [];
         let size = 0;
@@ -90,11 +104,14 @@ export class Link {
           if (size > RESPONSE_BYTES_MAX) fail("protocol", "the response exceeds 64 MiB");
         });
         response.on("end", () => {
-          clearTimeout(timer);
-          resolve({ status: response.statusCode ?? 0, text: Buffer.concat(chunks).toString() });
+          end();
+          const level = Number(response.headers["chronos-feature-level"] ?? 0);
+          const text = Buffer.concat(chunks).toString();
+          resolve({ status: response.statusCode ?? 0, text, level });
         });
       });
-      request.end(body);
+      if (signal?.aborted) abort();
+      else request.end(body);
     });
   }
 
@@ -102,6 +119,16 @@ export class Link {
     this.#shared.destroy();
     this.#dedicated.destroy();
   }
+}
+
+/** Set a timeout, which first lets a blocked event loop read what has arrived. Return its cancel. */
+function afterIdle(ms: number, expire: () => void): () => void {
+  const dueAt = performance.now() + ms;
+  let timer = setTimeout(() => {
+    if (performance.now() - dueAt < BLOCKED_MS) expire();
+    else timer = setTimeout(expire, Math.min(ms, 1000));
+  }, ms);
+  return () => clearTimeout(timer);
 }
 
 function parseUrl(address: string): URL {

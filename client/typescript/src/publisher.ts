@@ -1,8 +1,10 @@
 // Publishing. Calls share requests: whatever queues during one request goes into the next.
+import { randomUUID } from "node:crypto";
 import { setImmediate as nextTurn } from "node:timers/promises";
 import type { Api, Schemas } from "./api.js";
 import { ChronosError, invalid } from "./errors.js";
 import { encodeEvent, withId, type NewEvent, type Published } from "./events.js";
+import { partitionOf } from "./partitioning.js";
 import { checkFields, objectName, shown } from "./values.js";
 
 export interface PublishOptions {
@@ -14,20 +16,31 @@ export interface PublishOptions {
 
 interface Entry {
   json: string;
+  options: PublishOptions & { idempotency_key?: string };
   queuedAt: number;
   resolve(result: Published): void;
   reject(error: unknown): void;
 }
 
-/** The events for one topic and set of options. One request at a time keeps them in order. */
+/**
+ * The events for a topic. One request at a time keeps them in order. A partition that is full or has
+ * no leader gets a lane of its own until that is empty, so that it delays no other.
+ */
 interface Lane {
   topic: string;
-  options: PublishOptions;
+  partition?: number;
   waiting: Entry[];
 }
 
+/** A topic's number of partitions, and the lanes of single ones. */
+interface Detours {
+  partitions: number;
+  lanes: Map<number, Lane>;
+}
+
 const REQUEST_EVENTS = 1000;
-const REQUEST_CHARS = 1024 * 1024;
+/** With the events' options, this stays below nginx's default limit of 1 MiB. */
+const REQUEST_BYTES = 900_000;
 const UNFINISHED_EVENTS_MAX = 100_000;
 const UNFINISHED_CHARS_MAX = 128 * 1024 * 1024;
 /** The errors that one event can cause for its whole request. */
@@ -36,6 +49,7 @@ const EVENT_FAULTS = ["conflict", "invalid_argument", "too_large"];
 export class Publisher {
   readonly #api: Api;
   readonly #lanes = new Map<string, Lane>();
+  readonly #detours = new Map<string, Detours>();
   #events = 0;
   #chars = 0;
 
@@ -91,41 +105,79 @@ export class Publisher {
   }
 
   #queue(topic: string, { acks, replace }: PublishOptions, json: string): Promise<Published> {
-    const name = [topic, acks, replace].join(" ");
-    const lane = this.#lanes.get(name) ?? { topic, options: { acks, replace }, waiting: [] };
-    if (!this.#lanes.has(name)) {
-      this.#lanes.set(name, lane);
-      void this.#drain(name, lane);
+    const options = { acks, replace, idempotency_key: replace ? randomUUID() : undefined };
+    const lane = this.#lanes.get(topic) ?? { topic, waiting: [] };
+    if (!this.#lanes.has(topic)) {
+      this.#lanes.set(topic, lane);
+      void this.#drain(lane, () => this.#lanes.delete(topic));
     }
     this.#events += 1;
     this.#chars += json.length;
     return new Promise<Published>((resolve, reject) => {
-      lane.waiting.push({ json, queuedAt: performance.now(), resolve, reject });
+      lane.waiting.push({ json, options, queuedAt: performance.now(), resolve, reject });
     }).finally(() => {
       this.#events -= 1;
       this.#chars -= json.length;
     });
   }
 
-  async #drain(name: string, lane: Lane): Promise<void> {
+  async #drain(lane: Lane, onEmpty: () => void): Promise<void> {
     for (;;) {
       await nextTurn(); // Let the callers that were just answered queue their next events.
-      if (lane.waiting.length === 0) break;
-      let chars = 0;
-      const end = lane.waiting.findIndex(
-        ({ json }, n) => ((chars += json.length) > REQUEST_CHARS && n > 0) || n === REQUEST_EVENTS,
-      );
+      const first = lane.waiting[0]?.options;
+      if (!first) break;
+      let bytes = 0;
+      const end = lane.waiting.findIndex(({ json, options: { acks, replace } }, n) => {
+        bytes += Buffer.byteLength(json);
+        const mayJoin = this.#api.hasLevel4 || (acks === first.acks && replace === first.replace);
+        return n > 0 && (bytes > REQUEST_BYTES || n === REQUEST_EVENTS || !mayJoin);
+      });
       await this.#send(lane, lane.waiting.splice(0, end < 0 ? Infinity : end));
     }
-    this.#lanes.delete(name);
+    onEmpty();
+  }
+
+  /** Give lanes to the partitions of entries that a node could not store for now. */
+  #detour(topic: string, partitions: number, entries: Entry[]): void {
+    const detours = this.#detours.get(topic) ?? { partitions, lanes: new Map<number, Lane>() };
+    this.#detours.set(topic, detours);
+    const added: Lane[] = [];
+    for (const partition of new Set(
+      entries.map(({ json }) => partitionOf(json, detours.partitions)),
+    )) {
+      const lane = { topic, partition, waiting: [] };
+      detours.lanes.set(partition, lane);
+      added.push(lane);
+    }
+    this.#divert(topic, entries);
+    for (const lane of added) {
+      const onEmpty = () => {
+        detours.lanes.delete(lane.partition as number);
+        if (detours.lanes.size === 0) this.#detours.delete(topic);
+      };
+      // A node recognizes a repeated `replace` only among the same events.
+      void this.#send(lane, lane.waiting.splice(0)).then(() => this.#drain(lane, onEmpty));
+    }
+  }
+
+  /** Move entries to the lanes of their partitions, and return those that have none. */
+  #divert(topic: string, entries: Entry[]): Entry[] {
+    const detours = this.#detours.get(topic);
+    if (!detours) return entries;
+    return entries.filter((entry) => {
+      const lane = detours.lanes.get(partitionOf(entry.json, detours.partitions));
+      lane?.waiting.push(entry);
+      return !lane;
+    });
   }
 
   /** Settle every entry. A refused request is split, so that one bad event fails no other. */
   async #send(lane: Lane, entries: Entry[]): Promise<void> {
+    if (lane.partition === undefined) entries = this.#divert(lane.topic, entries);
+    if (entries.length === 0) return;
     try {
       await this.#api.retry(async (attemptMs) => {
-        const body = `{"events":[${entries.map(({ json }) => json).join(",")}]}`;
-        const request = { path: { topic: lane.topic }, query: lane.options, body };
+        const request = this.#request(lane, entries);
         try {
           const { results } = await this.#api.once(
             "POST /topics/{topic}/batch",
@@ -134,8 +186,12 @@ export class Publisher {
           );
           results.forEach((result, n) => entries[n]?.resolve(withId(result)));
         } catch (error) {
-          if (error instanceof ChronosError) entries = resolveStored(entries, error);
-          throw error;
+          if (!(error instanceof ChronosError)) throw error;
+          entries = resolveStored(entries, error);
+          const { partitions } = error.details;
+          const isPartial = error.retryable && typeof partitions === "number";
+          if (!isPartial || lane.partition !== undefined) throw error;
+          this.#detour(lane.topic, partitions, entries);
         }
       });
     } catch (error) {
@@ -148,16 +204,29 @@ export class Publisher {
     }
   }
 
+  #request({ topic }: Lane, entries: Entry[]) {
+    const { hasLevel4 } = this.#api;
+    const events = entries.map((entry) => (hasLevel4 ? withOptions(entry) : entry.json));
+    const { acks, replace } = entries[0]?.options ?? {};
+    const query = hasLevel4 ? { retry: false } : { acks, replace };
+    return { path: { topic }, query, body: `{"events":[${events.join(",")}]}` };
+  }
+
   /** Reject some entries, and in an outage also those that have queued for half the timeout. */
   #fail(lane: Lane, entries: Entry[], error: ChronosError): void {
     const since = error.retryable ? performance.now() - this.#api.timeoutMs / 2 : -Infinity;
     const end = lane.waiting.findIndex(({ queuedAt }) => queuedAt > since);
-    const { stored, results, ...details } = error.details; // These are about the shared request.
+    const { stored, results, partitions, ...details } = error.details; // These are about the shared request.
     const message = error.message.replace(/^events\[0\]: /, "");
     for (const entry of [...entries, ...lane.waiting.splice(0, end < 0 ? Infinity : end)]) {
       entry.reject(error.with({ message, details }));
     }
   }
+}
+
+function withOptions({ json, options }: Entry): string {
+  const fields = JSON.stringify(options).slice(1);
+  return fields === "}" ? json : `${json.slice(0, -1)},${fields}`;
 }
 
 /** Answer the entries that a failed request did store, and return the others. */

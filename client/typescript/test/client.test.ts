@@ -1,5 +1,7 @@
 import assert from "node:assert/strict";
 import { describe, it } from "node:test";
+import { Reject } from "../src/index.js";
+import { partitionOf } from "../src/partitioning.js";
 import { all, Cable, client, fails, given, numbered, setUp, until } from "./support.js";
 
 const LATER = Date.UTC(2200, 0, 1);
@@ -80,6 +82,14 @@ describe("publishing", { concurrency: true }, () => {
     assert.deepEqual(error.details.stored, [0, 2]);
   });
 
+  it("finds an event's partition as the node does", async (t) => {
+    const { db, topic } = await setUp(t, { partitions: 7 });
+    for (const event of [{ id: "a" }, { id: "größe" }, { id: "b", key: "ключ" }]) {
+      const { partition } = await db.publish(topic, { ...event, json: 1 });
+      assert.equal(partitionOf(JSON.stringify(event), 7), partition);
+    }
+  });
+
   it("replaces a pending event", async (t) => {
     const { db, topic } = await setUp(t);
     await db.publish(topic, { id: "a", json: 1, at: LATER });
@@ -139,6 +149,32 @@ describe("pending events", { concurrency: true }, () => {
       ["e1"],
     );
     assert.equal(await db.countPending(topic, { key: "e2" }), 1);
+  });
+
+  it("cancels the events of a key, and needs `all` without a filter", async (t) => {
+    const { db, topic } = await setUp(t);
+    await db.publishMany(
+      topic,
+      ["a", "a", "b"].map((key) => ({ key, json: 1, at: LATER })),
+    );
+    await fails(db.cancelWhere(topic, { key: undefined }), "invalid_argument", /all/);
+    assert.equal((await db.cancelWhere(topic, { key: "a" })).count, 2);
+    assert.equal(await db.countPending(topic), 1);
+    const cancelled = await all(db.replay(topic, { by: "cancelled" }));
+    assert.deepEqual(
+      cancelled.map(({ key }) => key),
+      ["a", "a"],
+    );
+  });
+
+  it("lists, retries and purges dead letters", async (t) => {
+    const { db, topic } = await setUp(t);
+    await db.publishMany(topic, numbered(3));
+    const worker = db.worker(topic, "g", () => new Reject("no"));
+    await until(async () => (await all(db.deadLetters.list(topic, { reason: "no" }))).length === 3);
+    await worker.close();
+    assert.equal((await db.deadLetters.retry(topic, { ids: ["e1"] })).count, 1);
+    assert.equal((await db.deadLetters.purge(topic, { all: true })).count, 2);
   });
 
   it("tells a missing event from a missing topic", async (t) => {

@@ -108,7 +108,7 @@ export class Cable {
 
   /** Count the requests whose path ends in this word. */
   requests(word: string): number {
-    return this.#sent.split(`/${word} HTTP/1.1`).length - 1;
+    return this.#sent.split(new RegExp(`/${word}(?:\\?\\S*)? HTTP/1.1`)).length - 1;
   }
 
   cut(): void {

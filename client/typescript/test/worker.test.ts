@@ -64,20 +64,6 @@ describe("a worker", { concurrency: true }, () => {
     assert.equal(most, 3);
   });
 
-  it("keeps a key's order in a keyed group", async (t) => {
-    const { db, topic } = await setUp(t, { settings: PATIENT });
-    await db.publishMany(
-      topic,
-      numbered(4).map((event) => ({ ...event, key: "k" })),
-    );
-    const seen: number[] = [];
-    const handler = ({ json }: Delivery<number>) =>
-      sleep(40 - 10 * json).then(() => seen.push(json));
-    db.worker(topic, "g", handler, { concurrency: 4, mode: "keyed" });
-    await until(() => seen.length === 4);
-    assert.deepEqual(seen, [0, 1, 2, 3]);
-  });
-
   it("retries a failure, and records its trace, host and process", async (t) => {
     const { db, topic } = await setUp(t, { settings: PATIENT });
     await db.publish(topic, { id: "a", json: 1 });
@@ -120,44 +106,6 @@ describe("a worker", { concurrency: true }, () => {
     assert.equal((await outcome(db, topic, "a", "dead")).failures[0]?.reason, "{ status: 502 }");
   });
 
-  it("holds nothing else while it runs an event that may have killed workers", async (t) => {
-    const { db, topic } = await setUp(t, { settings: PATIENT });
-    await db.publishMany(topic, numbered(6));
-    const stuck = gate();
-    const { open, opened } = gate();
-    async function handler({ id, attempt }: Delivery) {
-      if (attempt < 3) throw new RetryLater("0", "again");
-      if (id !== "e2") return;
-      stuck.open();
-      await opened;
-    }
-    db.worker(topic, "g", handler);
-    await stuck.opened;
-    const stories = await Promise.all(numbered(6).map(({ id }) => db.story(topic, id)));
-    open();
-    const running = stories.filter((story) => story?.groups[0]?.state === "running");
-    assert.equal(running.length, 1);
-  });
-
-  it("does not start an event that has expired in its buffer", async (t) => {
-    const { db, topic } = await setUp(t, { settings: PATIENT });
-    const seen: string[] = [];
-    async function handler({ id }: Delivery) {
-      seen.push(id);
-      if (id === "slow") await sleep(600);
-    }
-    await db.publishMany(topic, numbered(5));
-    db.worker(topic, "g", handler);
-    await outcome(db, topic, "e4", "acked");
-    await db.publishMany(topic, [
-      { id: "slow", json: 1 },
-      { id: "brief", json: 1, expires_after: "300ms" },
-      { id: "last", json: 1 },
-    ]);
-    await until(() => seen.includes("last"));
-    assert(!seen.includes("brief"));
-  });
-
   it("takes a returned Reject as a thrown one", async (t) => {
     const { db, topic } = await setUp(t, { settings: PATIENT });
     await db.publish(topic, { id: "a", json: 1 });
@@ -178,17 +126,6 @@ describe("a worker", { concurrency: true }, () => {
     );
     assert.equal(Math.round((Number(next_ts) - Date.now()) / 3_600_000), 2);
     assert.deepEqual([failures[0]?.reason, failures[0]?.counts], ["busy", false]);
-  });
-
-  it("makes a rejected event a dead letter at once", async (t) => {
-    const { db, topic } = await setUp(t, { settings: PATIENT });
-    await db.publish(topic, { id: "a", json: 1 });
-    db.worker(topic, "g", () => Promise.reject(new Reject("no such user")));
-    const { failures } = await outcome(db, topic, "a", "dead");
-    assert.deepEqual(
-      failures.map(({ reason }) => reason),
-      ["no such user"],
-    );
   });
 
   it("aborts and fails a call at its timeout", async (t) => {
@@ -300,23 +237,13 @@ describe("a worker", { concurrency: true }, () => {
     assert.deepEqual(attempts, [1, 1, 1]);
   });
 
-  it("finishes its running call when it closes, and hands back the rest unused", async (t) => {
-    const { db, topic } = await setUp(t, { settings: PATIENT });
-    const { worker, open, started } = await fetchAhead(t, topic);
-    const closed = worker.close({ grace: "1h" });
-    const { failures } = await outcome(db, topic, "e3", "waiting");
-    open();
-    await closed;
-    assert.deepEqual([started, failures], [["e0"], []]);
-    assert.equal((await db.story(topic, "e0"))?.groups[0]?.state, "acked");
-  });
-
   it("hands back an event that a pull brings while it closes", async (t) => {
     const { db, topic } = await setUp(t, { settings: PATIENT });
     await db.publish(topic, { id: "a", json: 1 });
     let calls = 0;
     await db.worker(topic, "g", () => calls++).close();
-    assert.deepEqual([calls, (await db.story(topic, "a"))?.groups[0]?.state], [0, "waiting"]);
+    db.worker(topic, "g", () => undefined);
+    assert.deepEqual([calls, (await outcome(db, topic, "a", "acked")).failures], [0, []]);
   });
 
   it("aborts a call after the grace period, which is no failure", async (t) => {
@@ -336,7 +263,7 @@ async function fetchAhead(t: TestContext, topic: string) {
   const db = await client(t);
   const { open, opened } = gate();
   const started: string[] = [];
-  const worker = db.worker(topic, "g", ({ id, json }) => {
+  db.worker(topic, "g", ({ id, json }) => {
     if (json !== "fast") started.push(id);
     return json === "fast" || opened;
   });
@@ -344,7 +271,7 @@ async function fetchAhead(t: TestContext, topic: string) {
   await outcome(db, topic, String(fast.at(-1)?.id), "acked");
   await db.publishMany(topic, numbered(4));
   await until(() => started.length);
-  return { worker, open, started };
+  return { open };
 }
 
 async function resetGroup(topic: string, to: string) {

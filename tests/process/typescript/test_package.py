@@ -105,6 +105,8 @@ async def test_the_packed_package_runs_the_manuals_program_from_esm_and_commonjs
         for name in ("main.mjs", "main.cjs"):
             await http.post("/topics/reminders/events", json={"id": name, "json": [7]})
             assert json.loads(await tool("node", name, cwd=project)) == [[7], name, 1]
+        await http.post("/topics/reminders/events", json={"id": "bundled", "json": [7]})
+        assert "bundled" in await tool("node", "--conditions=module", "main.mjs", cwd=project)
         await until(http, "/topics/reminders/events/cart-7", lambda e: e["state"] == "pending")
     options = ("--strict", "--noEmit", "--module", "node16", "--target", "es2022")
     types = ("--typeRoots", MODULES / "@types", "--types", "node")

@@ -1,8 +1,9 @@
 // The calls of a handler: their timeouts, their signals, and the verdict of each.
+import { AsyncResource } from "node:async_hooks";
 import { ChronosError } from "../errors.js";
 import { nackFor, Reject, RetryLater } from "./failures.js";
 import type { Verdict } from "./group.js";
-import type { Lease } from "./leases.js";
+import { ALONE, type Lease } from "./leases.js";
 import type { Handler, Report } from "./options.js";
 
 interface Call {
@@ -27,6 +28,9 @@ const SMOOTHING = 0.2;
 export class Calls {
   /** The recent mean duration of a call; undefined before the first one ends. */
   meanMs: number | undefined;
+  /** When a call last exceeded its timeout. */
+  timedOutAt = Infinity;
+  #alone: Lease | undefined;
   readonly #host: Host;
   readonly #calls = new Map<Lease, Call>();
 
@@ -41,14 +45,22 @@ export class Calls {
 
   /** Whether the outcome of some running call still matters. */
   get unsettled(): boolean {
-    return [...this.#calls.values()].some((call) => !call.isSettled);
+    for (const call of this.#calls.values()) if (!call.isSettled) return true;
+    return false;
+  }
+
+  /** Whether a call is running that no other may run beside. */
+  get isReserved(): boolean {
+    return this.#alone !== undefined && this.#calls.get(this.#alone)?.isSettled === false;
   }
 
   start(lease: Lease): void {
+    if (lease.suspicion === ALONE) this.#alone = lease;
     const timer = setTimeout(() => this.#timeOut(lease, call), this.#host.timeoutMs);
     const call = { controller: new AbortController(), timer, isSettled: false };
     this.#calls.set(lease, call);
-    void this.#run(lease, call);
+    // What a call puts into an AsyncLocalStorage, such as its tenant, must not reach the next.
+    void new AsyncResource("chronosdb.call").runInAsyncScope(() => this.#run(lease, call));
   }
 
   /** Abort the call of an event, if it has one. If that succeeds anyway, its ack still counts. */
@@ -90,6 +102,7 @@ export class Calls {
   }
 
   #timeOut(lease: Lease, call: Call): void {
+    this.timedOutAt = performance.now();
     const reason = `the handler exceeded its timeout of ${this.#host.timeoutMs} ms`;
     const error = new ChronosError("timeout", `${reason}; it keeps its place until it returns`);
     this.#end(lease, call, { nack: { reason, error_type: "TimeoutError" } }, error);

@@ -1,7 +1,7 @@
 // What a handler throws, and the nack that tells the node about it.
 import { inspect, types } from "node:util";
 import type { Body } from "../api.js";
-import { invalid } from "../errors.js";
+import { invalid, recognizeCopies } from "../errors.js";
 import { checkFields, durationMs, type Duration } from "../values.js";
 
 export type Nack = Omit<Body<"POST /topics/{topic}/groups/{group}/nack">, "receipts" | "worker">;
@@ -34,6 +34,9 @@ export class RetryLater extends Error {
 export class Reject extends Error {
   override readonly name = "Reject";
 }
+
+recognizeCopies(RetryLater, "RetryLater");
+recognizeCopies(Reject, "Reject");
 
 /** Describe anything that a handler can throw. */
 export function nackFor(thrown: unknown): Nack {

@@ -1,5 +1,6 @@
 // The requests that one worker makes to its consumer group.
 import { randomUUID } from "node:crypto";
+import { setMaxListeners } from "node:events";
 import { hostname } from "node:os";
 import { ATTEMPT_MS, type Api, type Body, type Schemas } from "../api.js";
 import { ChronosError } from "../errors.js";
@@ -18,19 +19,42 @@ type Pull = Pick<Body<"POST /topics/{topic}/groups/{group}/pull">, "limit" | "mo
 
 /** The node's limit for the events of a pull, and for the receipts of a request. */
 export const RECEIPTS_MAX = 1000;
-/** Short, because a closing worker waits for its pull: an abandoned one may have leased events. */
-const WAIT_MS = 1000;
+/** Below the read timeouts of common proxies. */
+const WAIT_MS = 15_000;
+/** A numbered pull is safe to give up, so a silent node gets only this much longer. */
+const OVERTIME_MS = 3000;
+/** Older nodes cannot take back a pull's events, so a closing worker waits for its response. */
+const UNNUMBERED_WAIT_MS = 1000;
 
 export class Group {
   readonly #api: Api;
   readonly #path: GroupName;
-  readonly #worker: Schemas["WorkerName"];
+  readonly #name: Schemas["WorkerName"];
+  readonly #pulls = new AbortController();
+  readonly #requests = new AbortController();
+  /** The number of the latest pull, and of the latest one whose response has arrived. */
+  #serial = 0;
+  #received = 0;
 
   constructor(api: Api, { topic, group }: GroupName) {
     this.#api = api;
     this.#path = { topic: objectName("topic", topic), group: objectName("group", group) };
     const client = "chronosdb-typescript";
-    this.#worker = { host: hostname(), pid: process.pid, client, member: randomUUID() };
+    this.#name = { host: hostname(), pid: process.pid, client, member: randomUUID() };
+    setMaxListeners(0, this.#requests.signal);
+  }
+
+  get #worker(): Schemas["WorkerName"] {
+    return this.isCooperative ? { ...this.#name, cooperative: true } : this.#name;
+  }
+
+  get #common() {
+    return { path: this.#path, signal: this.#requests.signal };
+  }
+
+  /** Whether the nodes track the events that may have killed a worker. */
+  get isCooperative(): boolean {
+    return this.#api.hasLevel4;
   }
 
   get nodes(): number {
@@ -39,35 +63,67 @@ export class Group {
 
   /** Make one attempt to lease events. */
   async pull(options: Pull): Promise<Schemas["Delivery"][]> {
-    const body = { ...options, wait: `${WAIT_MS}ms`, worker: this.#worker };
-    const request = { path: this.#path, body, dedicated: true };
+    const numbers = this.isCooperative && { serial: ++this.#serial, received: this.#received };
+    const waitMs = numbers ? WAIT_MS : UNNUMBERED_WAIT_MS;
+    const body = { ...options, ...numbers, wait: `${waitMs}ms`, worker: this.#worker };
+    const { signal } = numbers ? this.#pulls : this.#requests;
+    const request = { path: this.#path, body, dedicated: true, signal };
     const route = "POST /topics/{topic}/groups/{group}/pull";
-    return (await this.#api.once(route, request, WAIT_MS + ATTEMPT_MS)).events;
+    const timeoutMs = waitMs + (numbers ? OVERTIME_MS : ATTEMPT_MS);
+    const { events } = await this.#api.once(route, request, timeoutMs);
+    if (numbers) this.#received = numbers.serial;
+    return events;
+  }
+
+  /** End the open pull, and have the nodes take back what it has leased. */
+  async leave(): Promise<void> {
+    this.#pulls.abort();
+    if (this.#serial === this.#received) return;
+    const body = { worker: this.#worker, serial: ++this.#serial, received: this.#received };
+    const request = { ...this.#common, body, dedicated: true };
+    await this.#api.retry(
+      (attemptMs) =>
+        this.#api.once("POST /topics/{topic}/groups/{group}/leave", request, attemptMs),
+      undefined,
+      OVERTIME_MS,
+    );
+  }
+
+  /** Fail the open requests, and all later ones. */
+  abort(): void {
+    this.#requests.abort();
+  }
+
+  /** Tell the nodes that suspects are about to start. */
+  async claim(receipts: string[]): Promise<void> {
+    if (!this.isCooperative) return;
+    const request = { ...this.#common, body: { receipts, worker: this.#worker } };
+    await this.#api.call("POST /topics/{topic}/groups/{group}/claim", request);
   }
 
   /** Make one attempt to extend leases. After `patienceMs`, another would go to the next node. */
   async extend(receipts: string[], ms: number, patienceMs: number): Promise<void> {
     const body = { receipts, lease: `${ms}ms`, worker: this.#worker };
-    const request = { path: this.#path, body, dedicated: true, patienceMs };
+    const request = { ...this.#common, body, dedicated: true, patienceMs };
     const timeoutMs = Math.min(ATTEMPT_MS, ms);
     await this.#api.once("POST /topics/{topic}/groups/{group}/extend", request, timeoutMs);
   }
 
   settle(receipts: string[], verdict: Verdict): Promise<undefined> {
-    const path = this.#path;
+    const common = this.#common;
     if (verdict === "ack") {
       return this.#api.call("POST /topics/{topic}/groups/{group}/ack", {
-        path,
+        ...common,
         body: { receipts },
       });
     }
     const own = { receipts, worker: this.#worker };
     if ("nack" in verdict) {
       const body = { ...own, ...verdict.nack };
-      return this.#api.call("POST /topics/{topic}/groups/{group}/nack", { path, body });
+      return this.#api.call("POST /topics/{topic}/groups/{group}/nack", { ...common, body });
     }
     const body = { ...own, ...verdict.release };
-    return this.#api.call("POST /topics/{topic}/groups/{group}/release", { path, body });
+    return this.#api.call("POST /topics/{topic}/groups/{group}/release", { ...common, body });
   }
 }
 

@@ -7,6 +7,8 @@ import { lostReceipts, RECEIPTS_MAX, type Group } from "./group.js";
 
 export interface Lease {
   readonly event: Delivery;
+  /** 1: it may have killed a worker, and must be claimed. 2: it must also run alone. */
+  readonly suspicion: number;
   /** The times here are those of `performance.now()`. */
   readonly receivedAt: number;
   receipt: string;
@@ -14,6 +16,9 @@ export interface Lease {
   endsAt: number;
 }
 
+export const ALONE = 2;
+/** Older nodes track no suspects. From this attempt on, an event is taken for one. */
+const SUSPECT_ATTEMPT = 3;
 const EXTENSION_MS_MAX = 12 * 3_600_000;
 const TICK_MS_MAX = 250;
 /** A new leader withholds an event for its `lease_grace`, and a renewal in that time keeps it. */
@@ -35,7 +40,7 @@ export class Leases {
    * Keep a delivery's lease until it is dropped. Return undefined if the event is already held:
    * if a new leader delivers it again, the call that has it continues on the new lease.
    */
-  hold({ receipt, ...delivery }: Schemas["Delivery"]): Lease | undefined {
+  hold({ receipt, suspicion = 0, ...delivery }: Schemas["Delivery"]): Lease | undefined {
     const receivedAt = performance.now();
     const times = term(receivedAt, delivery.lease_ms);
     this.#tickWithin(delivery.lease_ms / 20);
@@ -45,7 +50,8 @@ export class Leases {
       return undefined;
     }
     const event: Delivery = decodeContent(withId(delivery));
-    const lease = { event, receivedAt, receipt, ...times };
+    if (!this.#group.isCooperative && event.attempt >= SUSPECT_ATTEMPT) suspicion = 1;
+    const lease = { event, suspicion, receivedAt, receipt, ...times };
     this.#held.set(placeOf(event), lease);
     return lease;
   }
@@ -101,7 +107,7 @@ export class Leases {
     const sentAt = performance.now();
     for (const lease of leases) lease.renewAt = sentAt + Math.min(ms / 5, RENEWAL_MS_MAX);
     let lost = new Set<string>();
-    let why = "it timed out, the group was reset, or a new leader heard of it too late";
+    let why = "it timed out, a reset of the group ended it, or a new leader heard of it too late";
     try {
       await this.#group.extend([...sent.keys()], ms, Math.min(ms / 6, RENEWAL_MS_MAX / 2));
     } catch (error) {

@@ -14,6 +14,8 @@ export interface WorkerOptions {
   concurrency?: number;
   /** The limit of one call, until which its lease is renewed. The default is "5m". */
   timeout?: Duration;
+  /** How long calls that ignore their timeout may fill all places. The default is `timeout` + 30 s. */
+  stuckAfter?: Duration;
   /** The most events to fetch ahead, if the handler is fast. The default is 256. */
   prefetch?: number;
   /** The group's mode. The default is the existing one, or else "shared". */
@@ -31,7 +33,15 @@ export interface CloseOptions {
 
 export type Report = (error: unknown, event?: Delivery) => void;
 
-const FIELDS = ["concurrency", "timeout", "prefetch", "mode", "start", "onError"] as const;
+const FIELDS = [
+  "concurrency",
+  "timeout",
+  "stuckAfter",
+  "prefetch",
+  "mode",
+  "start",
+  "onError",
+] as const;
 
 export function checkOptions(name: string, handler: Handler, options: WorkerOptions) {
   checkFields("the options", options, FIELDS);
@@ -50,9 +60,12 @@ export function checkOptions(name: string, handler: Handler, options: WorkerOpti
       log(new AggregateError([own, error], "onError failed"), event);
     });
   };
+  const timeoutMs = timerMs("timeout", timeout);
+  const { stuckAfter } = options;
   return {
     concurrency: integer("concurrency", concurrency, 1, 10_000),
-    timeoutMs: timerMs("timeout", timeout),
+    timeoutMs,
+    stuckMs: stuckAfter === undefined ? timeoutMs + 30_000 : timerMs("stuckAfter", stuckAfter),
     prefetch: integer("prefetch", prefetch, 0, 1000),
     group: { mode, start: time("start", start) },
     report,

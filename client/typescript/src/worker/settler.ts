@@ -46,9 +46,8 @@ export class Settler {
     for (;;) {
       await nextTurn(); // Let the calls that end in this turn join the request.
       if (queue.length === 0) break;
-      // In a keyed group, the next event of a key waits for the ack.
-      const mayWait = verdict === "ack" && queue.every(({ event }) => event.key === undefined);
-      if (mayWait && queue.length < RECEIPTS_MAX) await sleep(ACK_DELAY_MS);
+      if (verdict === "ack" && queue.every(mayWait) && queue.length < RECEIPTS_MAX)
+        await sleep(ACK_DELAY_MS);
       const leases = queue.splice(0, RECEIPTS_MAX);
       const receipts = leases.map(({ receipt }) => receipt);
       try {
@@ -65,6 +64,14 @@ export class Settler {
     this.#queues.delete(name);
     this.#onProgress();
   }
+}
+
+/**
+ * In a keyed group, the next event of a key waits for the ack. And the next call may block the event
+ * loop, which the lease of a long call has no time left for.
+ */
+function mayWait({ event, receivedAt }: Lease): boolean {
+  return event.key === undefined && performance.now() - receivedAt < event.lease_ms / 20;
 }
 
 function explained(error: unknown, verdict: Verdict): unknown {

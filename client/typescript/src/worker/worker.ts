@@ -1,21 +1,21 @@
 // A worker's loop: when to pull, when to start calls, and how to stop.
 import { setImmediate as nextTurn } from "node:timers/promises";
 import { backoffMs, type Api } from "../api.js";
-import { isRetryable } from "../errors.js";
+import { ChronosError, isRetryable } from "../errors.js";
 import { Calls } from "./calls.js";
-import { Group, RECEIPTS_MAX, type GroupName, type Verdict } from "./group.js";
-import { Leases, type Lease } from "./leases.js";
+import { Group, lostReceipts, RECEIPTS_MAX, type GroupName, type Verdict } from "./group.js";
+import { ALONE, Leases, type Lease } from "./leases.js";
 import { checkOptions, graceMs } from "./options.js";
 import type { CloseOptions, Handler, WorkerOptions } from "./options.js";
 import { Settler } from "./settler.js";
 
 /** The worker fetches ahead as many events as it is likely to start within this time. */
 const AHEAD_MS = 50;
-/** If that proves wrong, they are handed back after this time, for other workers. */
-const BUFFERED_MS_MAX = 1000;
+/** It hands them back after this time. An erasure or a cancel waits for that, so it is a promise. */
+const BUFFERED_MS_MAX = 200;
 const BUFFERED_BYTES_MAX = 16 * 1024 * 1024;
-/** From this attempt on, an event may be one that kills its worker. */
-const SUSPECT_ATTEMPT = 3;
+/** After the grace period, the last verdicts get this long to reach a node. */
+const LEAVE_MS = 2000;
 const UNSTARTED: Verdict = { release: { started: false } };
 const WAIT_MS_MAX = 60_000;
 
@@ -23,7 +23,7 @@ const WAIT_MS_MAX = 60_000;
 export class Worker {
   /**
    * Resolves once the worker has stopped. Rejects if a node refused it, as for a missing topic or
-   * grant; unless that is handled, Node ends the process.
+   * grant, or if all its places hang. Unless that is handled, Node ends the process.
    */
   readonly closed: Promise<void>;
   readonly #options: ReturnType<typeof checkOptions>;
@@ -35,8 +35,9 @@ export class Worker {
   readonly #buffer: Lease[] = [];
   #bufferedBytes = 0;
   #isPulling = false;
-  /** Whether the latest pull asked for more than could start. */
-  #hasPulledAhead = false;
+  /** The suspects that start next, once they are claimed. */
+  #suspects: Lease[] = [];
+  #isClaiming = false;
   /** Whether the latest event was a suspect. Nothing is fetched ahead then. */
   #isWary = false;
   /** The consecutive failed pulls, and the time at which to try again. */
@@ -86,20 +87,51 @@ export class Worker {
   async #run(): Promise<void> {
     while (this.#interruptAt === undefined) {
       this.#startCalls();
-      this.#handBack(performance.now() - BUFFERED_MS_MAX);
       this.#pullIfRoom();
       const staleAt = (this.#buffer[0]?.receivedAt ?? Infinity) + BUFFERED_MS_MAX;
-      await this.#nextChange(Math.min(staleAt, this.#pullAt || Infinity));
+      await this.#nextChange(Math.min(staleAt, this.#pullAt || Infinity, this.#checkStuck()));
     }
+    await this.#drain();
+    if (this.#refusal) throw this.#refusal.error;
+  }
+
+  async #drain(): Promise<void> {
+    // If this fails, the events of the open pull wait for the ack timeout, and use up no attempt.
+    const left = this.#group.leave().catch(() => undefined);
+    for (const lease of this.#suspects.splice(0)) this.#settle(lease, UNSTARTED);
+    let giveUp: NodeJS.Timeout | undefined;
     for (;;) {
       this.#handBack(Infinity);
-      const isOver = performance.now() >= this.#interruptAt;
-      if (isOver) this.#calls.interrupt();
+      const interruptAt = this.#interruptAt ?? 0;
+      if (performance.now() >= interruptAt) {
+        this.#calls.interrupt();
+        giveUp ??= setTimeout(() => this.#group.abort(), LEAVE_MS);
+      }
       if (!this.#isPulling && !this.#calls.unsettled && this.#settler.unsettled === 0) break;
-      await this.#nextChange(isOver ? Infinity : this.#interruptAt);
+      await this.#nextChange(giveUp ? Infinity : interruptAt);
     }
+    await left;
+    clearTimeout(giveUp);
+    this.#group.abort();
     this.#leases.close();
-    if (this.#refusal) throw this.#refusal.error;
+  }
+
+  /** Stop if calls that ignore their timeout have filled all places for long. Return when that is. */
+  #checkStuck(): number {
+    const { concurrency, stuckMs } = this.#options;
+    if (this.#calls.running < concurrency || this.#calls.unsettled) return Infinity;
+    const stuckAt = this.#calls.timedOutAt + stuckMs;
+    if (performance.now() >= stuckAt) {
+      const problem = `all ${concurrency} places hold calls that ignore their timeout`;
+      const advice = "restart the process, and pass `signal` on to whatever the handler awaits";
+      this.#fail(new ChronosError("worker_stuck", `${problem}; ${advice}`));
+    }
+    return stuckAt;
+  }
+
+  #fail(error: unknown): void {
+    this.#refusal = { error };
+    this.#stop(graceMs({}));
   }
 
   /** Wait for a change or a time. Then let I/O and timers run, which fast handlers would starve. */
@@ -124,25 +156,57 @@ export class Worker {
 
   #startCalls(): void {
     // A handler may close the worker before it returns.
-    while (this.#calls.running < this.#options.concurrency && this.#interruptAt === undefined) {
+    while (this.#interruptAt === undefined) {
+      this.#handBack(performance.now() - BUFFERED_MS_MAX); // The last call may have blocked.
+      const free = this.#options.concurrency - this.#calls.running;
       const [lease] = this.#buffer;
-      if (!lease || this.#settler.isBehind) return;
-      this.#isWary = lease.event.attempt >= SUSPECT_ATTEMPT;
-      if (this.#isWary && !this.#holdOnlyCalls()) return;
-      this.#unbuffer();
-      if (hasExpiredHere(lease)) this.#settle(lease, UNSTARTED);
-      else if (this.#leases.check(lease)) this.#calls.start(lease);
+      if (!lease || free === 0 || this.#isHeldUp) break;
+      this.#isWary = lease.suspicion > 0;
+      if (this.#isWary) this.#chooseSuspects(lease.suspicion, free);
+      else this.#start(this.#unbuffer() as Lease);
     }
+    const [suspect] = this.#suspects;
+    // A crash must find no finished event whose ack is still unsent.
+    if (!suspect || this.#isClaiming || this.#settler.unsettled > 0) return;
+    if (suspect.suspicion < ALONE || !this.#calls.unsettled) void this.#claim();
   }
 
-  /**
-   * Release the events that cannot start now, and return whether no others are held or coming.
-   * A crash uses up an attempt of each event that the worker still holds.
-   */
-  #holdOnlyCalls(): boolean {
-    const free = this.#options.concurrency - this.#calls.running;
-    while (this.#buffer.length > free) this.#settle(this.#unbuffer(-1) as Lease, UNSTARTED);
-    return this.#settler.unsettled === 0 && !(this.#isPulling && this.#hasPulledAhead);
+  /** Whether no further event may start now. */
+  get #isHeldUp(): boolean {
+    return this.#settler.isBehind || this.#suspects.length > 0 || this.#calls.isReserved;
+  }
+
+  #start(lease: Lease): void {
+    if (hasExpiredHere(lease)) this.#settle(lease, UNSTARTED);
+    else if (this.#leases.check(lease)) this.#calls.start(lease);
+  }
+
+  /** Take the first events as the next suspects, and leave the others to other workers. */
+  #chooseSuspects(suspicion: number, free: number): void {
+    const most = suspicion === ALONE ? 1 : Math.min(free, RECEIPTS_MAX);
+    while (this.#suspects.length < most && this.#buffer[0]?.suspicion === suspicion) {
+      this.#suspects.push(this.#unbuffer() as Lease);
+    }
+    this.#handBack(Infinity);
+  }
+
+  async #claim(): Promise<void> {
+    const receipts = this.#suspects.map(({ receipt }) => receipt);
+    let failed = new Set<string>();
+    this.#isClaiming = true;
+    try {
+      await this.#group.claim(receipts);
+    } catch (error) {
+      failed = new Set(lostReceipts(error) ?? receipts);
+    }
+    const until = performance.now() + BUFFERED_MS_MAX;
+    for (const lease of this.#suspects.splice(0)) {
+      const mayStart = this.#interruptAt === undefined && performance.now() < until;
+      if (mayStart && !failed.has(lease.receipt)) this.#start(lease);
+      else this.#settle(lease, UNSTARTED);
+    }
+    this.#isClaiming = false;
+    this.#changed();
   }
 
   /** Release the buffered events that were received before a time. */
@@ -153,8 +217,8 @@ export class Worker {
     }
   }
 
-  #unbuffer(index = 0): Lease | undefined {
-    const [lease] = this.#buffer.splice(index, 1);
+  #unbuffer(): Lease | undefined {
+    const lease = this.#buffer.shift();
     this.#bufferedBytes -= lease?.event.payload_bytes ?? 0;
     return lease;
   }
@@ -168,13 +232,12 @@ export class Worker {
     if (this.#isPulling || this.#interruptAt !== undefined) return;
     if (performance.now() < this.#pullAt) return;
     this.#pullAt = 0;
-    if (this.#settler.isBehind || this.#bufferedBytes >= BUFFERED_BYTES_MAX) return;
+    if (this.#isHeldUp || this.#bufferedBytes >= BUFFERED_BYTES_MAX) return;
     const { concurrency, prefetch } = this.#options;
     const likely = (concurrency * AHEAD_MS) / (this.#calls.meanMs ?? Infinity);
     const ahead = this.#isWary ? 0 : Math.min(prefetch, Math.floor(likely));
     const room = concurrency + ahead - this.#calls.running - this.#buffer.length;
     if (room <= ahead / 2) return;
-    this.#hasPulledAhead = ahead > 0;
     void this.#pull(Math.min(room, RECEIPTS_MAX));
   }
 
@@ -188,6 +251,7 @@ export class Worker {
         this.#bufferedBytes += delivery.payload_bytes;
       }
       this.#failures = 0;
+      this.#startCalls(); // Now, because other work may block the next turn for too long.
     } catch (error) {
       if (isRetryable(error)) {
         this.#pullAt = performance.now() + backoffMs(this.#failures++);
@@ -195,10 +259,7 @@ export class Worker {
           const message = `no node serves pulls; the worker keeps trying: ${error.message}`;
           this.#options.report(error.with({ message }));
         }
-      } else {
-        this.#refusal = { error };
-        this.#stop(graceMs({}));
-      }
+      } else if (!(error instanceof ChronosError && error.code === "closed")) this.#fail(error);
     }
     this.#isPulling = false;
     this.#changed();

@@ -1,0 +1,60 @@
+// The driver of this client for tests/conformance, whose README describes it.
+import { AsyncLocalStorage } from "node:async_hooks";
+import { existsSync, writeSync } from "node:fs";
+import { setTimeout as sleep } from "node:timers/promises";
+import { connect, Reject, type Delivery } from "../../src/index.js";
+
+interface Given {
+  http: string;
+  topic: string;
+  publish?: { id: string; key?: string; replace?: boolean; after?: string }[];
+  concurrency: number;
+  mode: "shared" | "keyed";
+  timeout: number;
+  grace: number;
+}
+
+interface Job {
+  tenant?: string;
+  block?: number;
+  sleep?: number;
+  until?: string;
+  then?: "crash" | "hang" | "fail" | "reject";
+}
+
+const tenant = new AsyncLocalStorage<string>();
+
+function say(...words: unknown[]): void {
+  writeSync(1, `${JSON.stringify(words)}\n`);
+}
+
+async function handle({ id, attempt, json: job }: Delivery<Job>): Promise<void> {
+  say("start", id, attempt, tenant.getStore());
+  if (job.tenant) tenant.enterWith(job.tenant);
+  if (job.block) Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, job.block * 1000);
+  if (job.sleep) await sleep(job.sleep * 1000);
+  while (job.until && !existsSync(job.until)) await sleep(20, undefined, { ref: false });
+  if (job.then === "crash") process.kill(process.pid, "SIGKILL");
+  if (job.then === "hang") await new Promise(() => undefined);
+  if (job.then === "fail") throw new Error("as asked");
+  if (job.then === "reject") throw new Reject("as asked");
+  say("end", id);
+}
+
+async function main({ http, topic, publish, concurrency, mode, timeout, grace }: Given) {
+  const db = await connect(`http://${http}`, { timeout: "60s" });
+  if (publish) {
+    for (const { replace, ...event } of publish) {
+      db.publish(topic, { ...event, json: {} }, { replace }).then(
+        () => say("published", event.id),
+        () => say("refused", event.id),
+      );
+    }
+    return db.close();
+  }
+  process.once("SIGTERM", () => void db.close({ grace: `${grace}s` }));
+  const options = { concurrency, mode, timeout: `${timeout}s`, stuckAfter: "2s" };
+  await db.worker(topic, "g", handle, options).closed;
+}
+
+void main(JSON.parse(process.argv[2] ?? "") as Given);
