@@ -1,0 +1,77 @@
+"""The driver of the Python client; see README.md. Its first argument is "async" or "def"."""
+
+import asyncio
+import json
+import os
+import signal
+import sys
+import time
+from contextvars import ContextVar
+from pathlib import Path
+
+from chronosdb.client import ChronosError, Reject, Worker, connect
+
+tenant = ContextVar("tenant", default=None)
+
+
+def say(*words):
+    os.write(1, json.dumps(words).encode() + b"\n")
+
+
+def pauses(event):
+    """Handle an event, and yield the seconds for which to sleep on the way."""
+    job = json.loads(bytes(event.payload))
+    say("start", event.message_id, event.attempt, tenant.get())
+    if "tenant" in job:
+        tenant.set(job["tenant"])
+    time.sleep(job.get("block", 0))
+    yield job.get("sleep", 0)
+    while not Path(job.get("until", "/")).exists():
+        yield 0.02
+    match job.get("then"):
+        case "crash":
+            signal.raise_signal(signal.SIGKILL)
+        case "hang":
+            yield 86_400
+        case "fail":
+            raise RuntimeError("as asked")
+        case "reject":
+            raise Reject("as asked")
+    say("end", event.message_id)
+
+
+async def on_loop(event):
+    for seconds in pauses(event):
+        await asyncio.sleep(seconds)
+
+
+def in_thread(event):
+    for seconds in pauses(event):
+        time.sleep(seconds)
+
+
+async def publish(db, topic, event):
+    name = event.pop("id")
+    try:
+        await db.publish(topic, json={}, message_id=name, **event)
+    except ChronosError:
+        say("refused", name)
+    else:
+        say("published", name)
+
+
+async def main(kind, given):
+    async with connect(given["native"], timeout=60) as db:
+        if "publish" in given:
+            await asyncio.gather(*(publish(db, given["topic"], one) for one in given["publish"]))
+            return
+        worker = Worker(grace=given["grace"])
+        options = {name: given[name] for name in ("concurrency", "mode", "timeout")}
+        worker.handler(given["topic"], group="g", **options)(
+            in_thread if kind == "def" else on_loop
+        )
+        await worker.run(db)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(sys.argv[1], json.loads(sys.argv[2])))

@@ -1,0 +1,85 @@
+"""A topic on a real node, and the processes of one client that use it."""
+
+import json
+from functools import partial
+from uuid import uuid4
+
+import trio
+
+from chronosdb.client import Event
+
+WORKER = {"concurrency": 1, "mode": "shared", "timeout": 600, "grace": 600}
+
+
+async def until(condition):
+    with trio.fail_after(90):
+        while not condition():  # noqa: ASYNC110 - other processes change it
+            await trio.sleep(0.02)
+
+
+class Scene:
+    def __init__(self, nursery, command, directory, db, *, proxy, addresses):
+        self.db, self.proxy = db, proxy
+        self._nursery, self._command, self._addresses = nursery, command, addresses
+        self._directory = directory
+
+    async def create(self, partitions=1, mode="shared", **settings):
+        """Begin with a new topic. No lease of it ends by time, unless `settings` say so."""
+        self.topic, self._mode = uuid4().hex, mode
+        self._log, self._gate = (self._directory / f"{self.topic}.{end}" for end in ("log", "gate"))
+        self._log.touch()
+        #: A job that runs until `open_gate`.
+        self.gated = {"until": str(self._gate)}
+        settings = {"ack_timeout_ms": 3_600_000, "backoff_ms": 1} | settings
+        await self.db.create_topic(self.topic, partitions, **settings)
+        await self.db.create_group(self.topic, "g", mode=mode)
+
+    def open_gate(self):
+        self._gate.touch()
+
+    async def publish(self, jobs, key=None):
+        """Publish jobs by id. The default key is the id."""
+        events = [
+            Event(payload=json.dumps(job).encode(), message_id=name, key=key or name)
+            for name, job in jobs.items()
+        ]
+        await self.db.publish_many(self.topic, events)
+
+    async def start(self, **options):
+        given = WORKER | self._addresses | {"topic": self.topic, "mode": self._mode} | options
+        with self._log.open("ab") as log:
+            run = partial(trio.run_process, check=False, stdout=log, deliver_cancel=_kill)
+            return await self._nursery.start(run, [*self._command, json.dumps(given)])
+
+    def lines(self, kind):
+        rows = map(json.loads, self._log.read_text().split("\n")[:-1])
+        return [row[1:] for row in rows if row[0] == kind]
+
+    def ids(self, kind="start"):
+        return [row[0] for row in self.lines(kind)]
+
+    async def started(self, name):
+        await until(lambda: name in self.ids())
+
+    async def outcome(self, name):
+        return (await self.db.story(self.topic, name)).of("g")
+
+    async def drained(self):
+        with trio.fail_after(120):
+            while (  # noqa: ASYNC110 - polls the node
+                await self.db.count_pending(self.topic)
+                or (await self.db.group(self.topic, "g")).lag
+            ):
+                await trio.sleep(0.1)
+
+    async def warm_up(self, **options):
+        """Start a worker, and give it quick jobs, so that it fetches ahead."""
+        await self.publish({f"quick{n}": {} for n in range(50)})
+        worker = await self.start(**options)
+        await self.drained()
+        self._log.write_text("")
+        return worker
+
+
+async def _kill(process):
+    process.kill()
