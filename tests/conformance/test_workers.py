@@ -52,7 +52,7 @@ async def test_an_event_that_kills_its_workers_becomes_a_dead_letter_alone(scene
 
     await scene.create(max_attempts=1, ack_timeout_ms=3000)
     await scene.publish(
-        {"a": {"sleep": 0.3, "then": "crash"}, **dict.fromkeys("bcd", {"sleep": 0.6})}
+        {"a": {"sleep": 0.3, "then": "crash"}, **{key: {"sleep": 0.6} for key in "bcd"}}
     )
     nursery.start_soon(supervise)
     await scene.drained()
