@@ -6,12 +6,14 @@ import os
 import signal
 import sys
 import time
+from collections import defaultdict
 from contextvars import ContextVar
 from pathlib import Path
 
 from chronosdb.client import ChronosError, Reject, Worker, connect
 
 tenant = ContextVar("tenant", default=None)
+turns = defaultdict(asyncio.Lock)
 
 
 def say(*words):
@@ -53,7 +55,8 @@ def in_thread(event):
 async def publish(db, topic, event):
     name = event.pop("id")
     try:
-        await db.publish(topic, json={}, message_id=name, **event)
+        async with turns[event["key"]]:  # Publishes of different tasks have no order.
+            await db.publish(topic, json={}, message_id=name, **event)
     except ChronosError:
         say("refused", name)
     else:

@@ -17,7 +17,7 @@ async def stored(scene):
     return [event.message_id async for event in scene.db.replay(scene.topic)]
 
 
-async def test_concurrent_publishes_of_a_key_keep_their_order_whatever_their_options(scene):
+async def test_publishes_of_a_key_keep_their_order_whatever_their_options(scene):
     await scene.create()
     assert await (await scene.start(publish=STEPS)).wait() == 0
     assert await stored(scene) == list("abc")

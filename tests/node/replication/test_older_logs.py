@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.partition.delivering.members import Member
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.records import Kind
@@ -21,12 +22,11 @@ from tests.node.replication.cluster import FIRST, START_MS, World, publish, worl
 from tests.node.replication.test_follower import SMALL
 
 
-class _Member:
+class _Member(Member):
     """A group member that records the positions delivered to it."""
 
     id = 1
     subscription = 1
-    cooperative = idle = False
 
     def __init__(self) -> None:
         self.positions: list[int] = []
@@ -36,9 +36,6 @@ class _Member:
 
     def capacity(self) -> int:
         return 1000
-
-    def begin_lease(self, ack_timeout_ms: int) -> int:
-        return ack_timeout_ms
 
     def deliver(self, message: Deliver, count: int) -> None:
         positions = message.positions.cast("q").tolist()

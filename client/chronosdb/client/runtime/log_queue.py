@@ -142,9 +142,10 @@ class LogQueue(logging.Handler):
 
 def stderr_handler() -> logging.Handler:
     """Return a handler for standard error that never blocks for long."""
-    if sys.stderr is not sys.__stderr__:  # The application redirects it.
+    stream = sys.__stderr__
+    if stream is None or sys.stderr is not stream:  # The application redirects it.
         return logging.StreamHandler()
-    return LogQueue(sys.stderr.fileno())
+    return LogQueue(stream.fileno())
 
 
 def _encoded(text: str) -> bytes:
