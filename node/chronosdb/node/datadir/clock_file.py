@@ -71,4 +71,4 @@ class ClockFile:
             except OSError as error:
                 if not (isinstance(error, DiskFull) or error.errno in {errno.EMFILE, errno.ENFILE}):
                     raise
-                logger.info("cannot save the time, will retry: %s", error)
+                logger.debug("cannot save the time, will retry: %s", error)
