@@ -122,3 +122,10 @@ def test_a_node_whose_log_is_not_read_serves_stops_and_writes_it_at_the_next_sta
         serve_and_stop(full)
     assert serve_and_stop(subprocess.PIPE).count("stopping on SIGTERM") == 2
     assert not (tmp_path / "unwritten-log").exists()
+
+
+def test_a_worker_that_fails_exits_although_its_log_is_not_read(tmp_path):
+    (tmp_path / "app.py").write_text("raise RuntimeError('x' * 1_000_000)")
+    command = [Path(sys.executable).with_name("chronos"), "worker", "app"]
+    with subprocess.Popen(command, cwd=tmp_path, stderr=subprocess.PIPE) as worker:
+        assert worker.wait(60) == 1

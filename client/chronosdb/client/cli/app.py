@@ -18,6 +18,7 @@ from chronosdb.client.cli.context import SuggestingGroup, shared_options
 from chronosdb.client.cli.exits import Exit, outcome
 from chronosdb.client.cli.output import printable
 from chronosdb.client.cli.plugins import load_command
+from chronosdb.client.runtime.log_queue import print_error
 from chronosdb.client.runtime.standard_streams import open_closed_streams
 from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.wire.retention import RetentionWarning
@@ -98,7 +99,7 @@ def run(argv: Sequence[str], **overrides: Any) -> int:
     except (Exception, KeyboardInterrupt, BaseExceptionGroup) as error:  # noqa: BLE001 - top level
         code, message = outcome(error)
         if message:
-            sys.stderr.write(f"error: {printable(message)}\n")
+            print_error(f"error: {printable(message)}")
         return code
     return Exit.OK
 

@@ -10,6 +10,7 @@ import threading
 import time
 from collections import deque
 from dataclasses import dataclass, field
+from functools import cache
 from itertools import count
 from typing import Final
 
@@ -145,7 +146,19 @@ def stderr_handler() -> logging.Handler:
     stream = sys.__stderr__
     if stream is None or sys.stderr is not stream:  # The application redirects it.
         return logging.StreamHandler()
-    return LogQueue(stream.fileno())
+    return _queue_of(stream.fileno())
+
+
+def print_error(text: str) -> None:
+    """Write to standard error, through its queue if `stderr_handler` has made one."""
+    if _queue_of.cache_info().currsize and isinstance(queue := stderr_handler(), LogQueue):
+        queue.write(text)
+        queue.flush()
+    else:
+        sys.stderr.write(f"{text}\n")
+
+
+_queue_of = cache(LogQueue)
 
 
 def _encoded(text: str) -> bytes:

@@ -23,7 +23,7 @@ from chronosdb.client.cli.context import App
 from chronosdb.client.cli.exits import Exit, Failure
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.runtime.background import background_tasks
-from chronosdb.client.runtime.log_queue import stderr_handler
+from chronosdb.client.runtime.log_queue import print_error, stderr_handler
 from chronosdb.client.worker.consumer import log
 from chronosdb.client.worker.signals import TERMINATION, on_signals
 from chronosdb.wire.text import printable
@@ -57,6 +57,7 @@ class WorkerProcess:
     def __init__(self, app: App, options: Options) -> None:
         self._app = app
         self._options = options
+        stderr_handler()  # From now on, reporting an error cannot block.
         self._worker = _load(options.target)
         configure_logging(app, options)
         #: 1 after a request to drain, and 2 after one to end the grace period.
@@ -104,7 +105,7 @@ class WorkerProcess:
         except WorkerStuck as error:
             raise Failure(str(error)) from None
         except Exception as error:
-            traceback.print_exc()
+            print_error(traceback.format_exc().rstrip())
             raise Failure(f"the worker failed: {error!r}") from error
         finally:
             faulthandler.cancel_dump_traceback_later()
@@ -153,7 +154,7 @@ def _load(target: str) -> Worker:
             raise click.UsageError(
                 f"no module {module!r} in {Path.cwd()} or on the Python path"
             ) from None
-        traceback.print_exc()
+        print_error(traceback.format_exc().rstrip())
         raise Failure(f"importing {module} failed: {error!r}") from error
     name = name or "worker"
     for part in name.split("."):
