@@ -8,7 +8,7 @@ import { DeadLetters } from "./letters.js";
 import { changeAll, PAGE_EVENTS, pages, type Affected } from "./paging.js";
 import { Publisher, type PublishOptions } from "./publisher.js";
 import { Schedules } from "./schedules.js";
-import { checkFields, text, time, type Time } from "./values.js";
+import { checkFields, checkFilters, text, time, type Time } from "./values.js";
 import { graceMs, type CloseOptions, type Handler, type WorkerOptions } from "./worker/options.js";
 import { Worker } from "./worker/worker.js";
 
@@ -184,6 +184,7 @@ export class Client {
       "queued",
       "retries",
     ]);
+    checkFilters(selection, ["start", "end", "key"]);
     const { start, end, key, ...flags } = selection;
     const where = { ...encodeFilter({ start, end, key }), ...flags };
     // Chosen here, so that it also covers the events of a request whose response is lost.

@@ -3,7 +3,7 @@ import type { Api, Schemas } from "./api.js";
 import { decodeContent, type Decoded } from "./content.js";
 import { withId, type WithId } from "./events.js";
 import { changeAll, PAGE_EVENTS, pages, type Affected } from "./paging.js";
-import { checkFields, time, type Time } from "./values.js";
+import { checkFields, checkFilters, time, type Time } from "./values.js";
 
 export type DeadLetter<T = unknown> = Decoded<WithId<Schemas["DeadLetter"]>, T>;
 
@@ -56,6 +56,7 @@ export class DeadLetters {
 
   async #settle(verb: "retry" | "purge", topic: string, selection: LetterSelection) {
     checkFields("the selection", selection, [...FILTER, "ids", "all", "dry_run"]);
+    checkFilters(selection, [...FILTER, "ids"]);
     const body = { ...selection, before: time("before", selection.before) };
     const route = `POST /topics/{topic}/dead-letters/${verb}` as const;
     return changeAll((cursor) =>

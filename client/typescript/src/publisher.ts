@@ -190,6 +190,9 @@ export class Publisher {
           entries = resolveStored(entries, error);
           const { partitions } = error.details;
           const isPartial = error.retryable && typeof partitions === "number";
+          if (lane.partition !== undefined && isPartial && error.message.includes("max_pending")) {
+            lane.waiting.unshift(...entries.splice(Math.ceil(entries.length / 2))); // Fewer may fit.
+          }
           if (!isPartial || lane.partition !== undefined) throw error;
           this.#detour(lane.topic, partitions, entries);
         }

@@ -121,3 +121,12 @@ export function checkFields<T extends object>(
     }
   }
 }
+
+/** Refuse a filter that is named but has no value, which would widen a bulk change. */
+export function checkFilters(selection: object, filters: readonly string[]): void {
+  for (const [name, value] of Object.entries<unknown>({ ...selection })) {
+    if (filters.includes(name) && (value === undefined || value === null)) {
+      throw invalid(`${name} is ${String(value)}; leave it out to select events of any ${name}`);
+    }
+  }
+}

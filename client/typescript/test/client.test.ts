@@ -90,6 +90,15 @@ describe("publishing", { concurrency: true }, () => {
     }
   });
 
+  it("stores as many of a shared request's events as their partition has room for", async (t) => {
+    const { db, topic } = await setUp(t, { settings: { max_pending: 4 } });
+    await db.publish(topic, { id: "first", json: 1, at: LATER });
+    const calls = numbered(4).map((event) => db.publish(topic, { ...event, at: LATER }));
+    await Promise.all(calls.slice(0, 3));
+    await db.cancel(topic, "first");
+    assert.equal((await calls[3])?.offset, 4);
+  });
+
   it("replaces a pending event", async (t) => {
     const { db, topic } = await setUp(t);
     await db.publish(topic, { id: "a", json: 1, at: LATER });
@@ -157,7 +166,8 @@ describe("pending events", { concurrency: true }, () => {
       topic,
       ["a", "a", "b"].map((key) => ({ key, json: 1, at: LATER })),
     );
-    await fails(db.cancelWhere(topic, { key: undefined }), "invalid_argument", /all/);
+    await fails(db.cancelWhere(topic, {}), "invalid_argument", /all/);
+    await fails(db.cancelWhere(topic, { key: undefined, start: "now" }), "invalid_argument", /key/);
     assert.equal((await db.cancelWhere(topic, { key: "a" })).count, 2);
     assert.equal(await db.countPending(topic), 1);
     const cancelled = await all(db.replay(topic, { by: "cancelled" }));

@@ -1,6 +1,6 @@
 // Sends acks, nacks and releases in the background. Equal verdicts share requests.
 import { setImmediate as nextTurn, setTimeout as sleep } from "node:timers/promises";
-import { ChronosError } from "../errors.js";
+import { ChronosError, isRetryable } from "../errors.js";
 import { lostReceipts, RECEIPTS_MAX, type Group, type Verdict } from "./group.js";
 import type { Lease } from "./leases.js";
 import type { Report } from "./options.js";
@@ -53,6 +53,11 @@ export class Settler {
       try {
         await this.#group.settle(receipts, verdict);
       } catch (error) {
+        // An ack counts however late it is, so it waits for the nodes until the worker stops.
+        if (verdict === "ack" && isRetryable(error) && error.code === "connection_lost") {
+          queue.unshift(...leases);
+          continue;
+        }
         const failed = new Set(lostReceipts(error) ?? receipts);
         for (const { event, receipt } of leases) {
           if (failed.has(receipt)) this.#report(explained(error, verdict), event);
