@@ -283,6 +283,9 @@ class KafkaAddress(Message, frozen=True, array_like=True, tag=261):
 class ReportWebhooks(Message, frozen=True, array_like=True, tag=440):
     """Request the status of the webhooks that a node sends. Response: `WebhookReport`."""
 
+    #: The topic and group of the only one that is needed. Older nodes ignore this.
+    only: tuple[Name, Name] | None = None
+
 
 class WebhookReport(Message, frozen=True, array_like=True, tag=441):
     """The topic, group and status of each webhook that a node sends."""

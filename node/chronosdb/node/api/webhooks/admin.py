@@ -164,11 +164,11 @@ class WebhookAdmin:
 
     async def select(self, wanted: Callable[[Key], bool]) -> list[m.Webhook]:
         """Return the wanted webhooks in order, each with the status that its node reports."""
-        nodes = {
-            self.targets.node_of(key[0]) for key in self._metadata.view.webhooks if wanted(key)
-        }
+        keys = list(filter(wanted, self._metadata.view.webhooks))
+        nodes = {self.targets.node_of(topic) for topic, _ in keys}
+        request = f.ReportWebhooks(keys[0] if len(keys) == 1 else None)
         replies = await self._fanout.each(
-            sorted(nodes - {""}), f.ReportWebhooks(), f.WebhookReport, within_ms=_STATUS_TIMEOUT_MS
+            sorted(nodes - {""}), request, f.WebhookReport, within_ms=_STATUS_TIMEOUT_MS
         )
         reports = [reply for reply in replies.values() if isinstance(reply, f.WebhookReport)]
         statuses = {(t, g): status for report in reports for t, g, status in report.statuses}
@@ -301,9 +301,10 @@ class WebhookAdmin:
             header_names=definition.header_names,
         )
 
-    async def _serve_report(self, _peer: str, _request: f.ReportWebhooks) -> f.WebhookReport:
+    async def _serve_report(self, _peer: str, request: f.ReportWebhooks) -> f.WebhookReport:
         await trio.lowlevel.checkpoint()
-        return f.WebhookReport([(*key, one) for key, one in self.targets.statuses().items()])
+        statuses = self.targets.statuses(request.only)
+        return f.WebhookReport([(*key, one) for key, one in statuses.items()])
 
 
 def _check_same_origin(definition: Definition, url: str) -> None:

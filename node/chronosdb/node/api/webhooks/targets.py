@@ -103,7 +103,8 @@ class Targets:
         sources = (view.webhooks, view.groups, view.topics, view.accounts)
         if any(now is not then for now, then in zip(sources, self._sources, strict=True)):
             keys = (key for key in view.webhooks if self.node_of(key[0]) == self._fanout.me)
-            before, self._targets = self._targets, {key: self._current(key) for key in keys}
+            before, kept = self._targets, self._unchanged()
+            self._targets = {key: kept.get(key) or self._target(key) for key in keys}
             self._sources = sources
             self._view = view
             for key, target in self._targets.items():
@@ -124,10 +125,11 @@ class Targets:
                     scope.relative_deadline = _POLL_S
                 await changed.wait()
 
-    def statuses(self) -> dict[Key, m.WebhookStatus]:
-        """Return the status of each webhook that is assigned to this node."""
-        found = {}
-        for key, target in self.local().items():
+    def statuses(self, only: Key | None = None) -> dict[Key, m.WebhookStatus]:
+        """Return the status of each webhook that is assigned to this node, or `only` of one."""
+        found, targets = {}, self.local()
+        for key in targets if only is None else targets.keys() & {only}:
+            target = targets[key]
             status = self.sender_status(key) or m.WebhookStatus("unknown", "its sender is starting")
             if target.obstacle:
                 status = replace(status, state="blocked", detail=target.obstacle)
@@ -156,13 +158,16 @@ class Targets:
             found.append(kind.problem(f"webhook {group} of topic {topic} {text}", topic=topic))
         return found
 
-    def _current(self, key: Key) -> Target:
-        """Return a webhook's target. Deriving one decrypts its secrets, so it is kept if possible."""
+    def _unchanged(self) -> dict[Key, Target]:
+        """Return the targets that need not be derived again, which would decrypt their secrets."""
         view, then = self._metadata.view, self._view
-        if then is None or key not in self._targets or then.accounts is not view.accounts:
-            return self._target(key)
-        is_same = then.webhooks[key] is view.webhooks[key] and then.groups[key] is view.groups[key]
-        return self._targets[key] if is_same else self._target(key)
+        if then is None or not self._targets or then.accounts is not view.accounts:
+            return {}
+        old, new = then.webhooks, view.webhooks
+        kept = {key: one for key, one in self._targets.items() if old[key] is new.get(key)}
+        for key, _, _ in view.groups.changed_items(then.groups):
+            kept.pop(key, None)
+        return kept
 
     def _target(self, key: Key) -> Target:
         view = self._metadata.view

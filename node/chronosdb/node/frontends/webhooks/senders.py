@@ -92,11 +92,11 @@ class Senders:
             )
         self._concurrency_max = cap
         for key, wanted in targets.items():
-            target = wanted._replace(concurrency=min(wanted.concurrency, cap))
-            if key in self._senders:
-                self._senders[key].update(target)
-            else:
+            target = wanted if wanted.concurrency <= cap else wanted._replace(concurrency=cap)
+            if key not in self._senders:
                 nursery.start_soon(self._run_sender, key, self._add(key, target))
+            elif target != self._senders[key].target:
+                self._senders[key].update(target)
 
     def _add(self, key: Key, target: Target) -> Sender:
         session = self._service.webhook_session()
