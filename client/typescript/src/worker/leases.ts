@@ -107,7 +107,8 @@ export class Leases {
     const sentAt = performance.now();
     for (const lease of leases) lease.renewAt = sentAt + Math.min(ms / 5, RENEWAL_MS_MAX);
     let lost = new Set<string>();
-    let why = "it timed out, a reset of the group ended it, or a new leader heard of it too late";
+    let why =
+      "a timeout, a restore or a reset of the group ended it, or a new leader heard too late";
     try {
       await this.#group.extend([...sent.keys()], ms, Math.min(ms / 6, RENEWAL_MS_MAX / 2));
     } catch (error) {
