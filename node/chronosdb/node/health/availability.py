@@ -9,10 +9,10 @@ from collections import Counter
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 
-from chronosdb.node.health.pacer import Pacer
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.peers.fanout_messages import NodeReading
 from chronosdb.node.replication.quorum import default_min_insync, quorum
+from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.raft import ClusterView, NodeState, TopicInfo
 from chronosdb.wire import messages as m
 from chronosdb.wire.problems import ProblemKind

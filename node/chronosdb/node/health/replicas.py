@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from chronosdb.node.broker.partition_manager import PartitionManager
-from chronosdb.node.health.pacer import Pacer
 from chronosdb.node.replication.replica_manager import ReplicaManager
+from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.raft import ClusterView
 from chronosdb.wire.messages import Problem
 from chronosdb.wire.problems import ProblemKind

@@ -11,7 +11,6 @@ from typing import Final
 from chronosdb.node.broker.opener import PartitionDefaults
 from chronosdb.node.broker.partition_manager import PartitionManager
 from chronosdb.node.controller.disk_space import full_threshold
-from chronosdb.node.health.pacer import Pacer
 from chronosdb.node.health.report import abbreviated
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.monitoring.metric import Metric
@@ -19,6 +18,7 @@ from chronosdb.node.partition.partition import retention_for
 from chronosdb.node.runtime.disk_watch import DiskWatch
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly
+from chronosdb.node.runtime.pacer import Pacer
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, Problem
 from chronosdb.wire.problems import ProblemKind
