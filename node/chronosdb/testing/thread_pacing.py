@@ -10,6 +10,8 @@ import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 from typing_extensions import override
 
+from chronosdb.client.runtime.contexts import awaited_by
+
 #: A thread that works for longer is taken to be waiting, perhaps for virtual time to pass.
 _WORK_S_MAX: Final = 5.0
 #: How long `advance` waits for a thread that neither it nor an event has set to work.
@@ -93,5 +95,5 @@ def _waits_for_thread(task: trio.lowlevel.Task) -> bool:
     while (code := getattr(awaited, "cr_code", None)) is not None:
         if code is _RUN_SYNC:
             return True
-        awaited = awaited.cr_await
+        awaited = awaited_by(awaited)
     return False

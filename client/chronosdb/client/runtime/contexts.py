@@ -25,3 +25,11 @@ def in_context(context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator
             resume, value = coroutine.send, (yield request)
         except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
             resume, value = coroutine.throw, error
+
+
+def awaited_by(coroutine: Any) -> Any:
+    """Return what a suspended coroutine awaits, looking through `in_context`."""
+    awaited = coroutine.cr_await
+    if getattr(awaited, "gi_code", None) is in_context.__code__:
+        return awaited.gi_frame.f_locals["coroutine"]
+    return awaited
