@@ -115,8 +115,7 @@ class Partition:
         self._max_batch_bytes = max_batch_bytes
         self.relay_gate = RelayGate()
         self._stopping = False
-        #: Set when the log is closed, after `stop`.
-        self.closed = trio.Event()
+        self.closed = trio.Event()  #: Set when the log is closed, after `stop`.
         self.counters = counters
         self._on_dead_letters = on_dead_letters
         self.committer = Committer(

@@ -134,20 +134,7 @@ class Dispatcher:
         self.on_open: Callable[[Group], None] = lambda _group: None
         #: The positions that are being withdrawn from all groups.
         self.withdrawing = RunSet()
-        self._host = Host(
-            partition,
-            committer,
-            self.failures,
-            self._now_ms,
-            env.clock.now_ms,
-            env.random.random,
-            self.wake,
-            on_dead_letters,
-            self.withdrawn,
-            agenda=agenda,
-            monotonic_ms=env.clock.monotonic_ms,
-            epoch=lambda: state.epoch,
-        )
+        self._on_dead_letters = on_dead_letters
         self._groups: dict[str, Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
@@ -203,7 +190,7 @@ class Dispatcher:
         self._active.clear()
         self._committer.listeners.clear()
         self._committer.on_fired = lambda: None
-        del self._host, self.sender, self._prefetcher, self.in_memory, self.on_open
+        del self.sender, self._prefetcher, self.in_memory, self.on_open
 
     def wake(self) -> None:
         """Make the dispatcher check for deliverable events."""
@@ -237,7 +224,7 @@ class Dispatcher:
             # The retries may have been saved while a clock was ahead.
             if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
                 queue.set_back(peak_ms - now_ms, now_ms)
-            host = self._host._replace(wake=partial(self._wake_group, name))
+            host = self._host_of(name)
             group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
@@ -502,6 +489,22 @@ class Dispatcher:
             group.wait_for_members()
         else:
             self._agenda.at(group.reclaimer.due_ms, group.host.wake)
+
+    def _host_of(self, name: str) -> Host:
+        return Host(
+            self._partition,
+            self._committer,
+            self.failures,
+            self._now_ms,
+            self._env.clock.now_ms,
+            self._env.random.random,
+            partial(self._wake_group, name),
+            self._on_dead_letters,
+            self.withdrawn,
+            agenda=self._agenda,
+            monotonic_ms=self._env.clock.monotonic_ms,
+            epoch=lambda: self._state.epoch,
+        )
 
     def _reader(self, queue: GroupQueue, host: Host) -> GroupReader:
         spawn = partial(self._spawn, host.wake)
