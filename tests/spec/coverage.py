@@ -91,6 +91,7 @@ EXEMPT = {
         "It formats a listing that the audit reads through the client.",
     ),
     **_named("extend", "A lease's length is a matter of timing."),
+    **_named("claim leave", "Crashes and lost responses of workers are in tests/conformance."),
     **_named(
         "list_webhooks create_webhook get_webhook update_webhook rotate_webhook delete_webhook",
         "A webhook is modelled only as a consumer that acks.",

@@ -16,6 +16,7 @@ SEAMS = {
     "client/chronosdb/client/cli/worker/pool.py": "the worker's processes",
     "client/chronosdb/client/cli/worker/process.py": "the wait for a node, outside the event loop",
     "client/chronosdb/client/runtime/asyncio_stream.py": "the client's sockets on asyncio",
+    "client/chronosdb/client/runtime/log_queue.py": "the thread that writes to standard error",
     "client/chronosdb/client/runtime/seams.py": "the client's clock, randomness and network",
     "client/chronosdb/client/runtime/threads.py": "the client's threads",
     "client/chronosdb/contrib/celery/runtime.py": "the Celery transport's waits and threads",
