@@ -404,3 +404,17 @@ async def test_each_committed_row_is_one_event_through_kills(
     for event in events:
         by_writer[event.split()[0]].append(event)
     assert all(sequence == sorted(sequence) for sequence in by_writer.values())
+
+
+@pytest.mark.parametrize(
+    ("headers", "parked"), [({"task": "t", "id": "a", "eta": "1"}, 0), ({}, 1)]
+)
+def test_only_a_task_supersedes_a_parked_row_of_another_priority(
+    db, dsn, table, name, *, headers, parked
+):
+    for topic, after in ((f"{name}__p3", "200d"), (f"{name}__p6", "1d")):
+        db.create_topic(topic, max_delay_ms="100d")
+        with committed(dsn) as sql:
+            outbox.publish(sql, topic, json={"headers": headers}, message_id="a", after=after)
+        drain(db, table)
+    assert table.backlog().parked == parked

@@ -11,6 +11,7 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from chronosdb.contrib.outbox.table import Earlier, Row
+from chronosdb.contrib.task_identity import is_schedule, split_band, task_headers
 
 
 class Order(NamedTuple):
@@ -23,13 +24,13 @@ class Order(NamedTuple):
 
 
 def order(rows: Sequence[Row], parked: Sequence[Earlier]) -> Order:
-    """Place a batch after the parked rows that have the same topics and message ids."""
+    """Place a batch after the parked rows that have the same message ids."""
     by_event: defaultdict[tuple[str, str], list[Earlier]] = defaultdict(list)
     for one in parked:
-        by_event[one.topic, one.message_id].append(one)
+        by_event[split_band(one.topic)[0], one.message_id].append(one)
     found = Order({}, [])
     for row in rows:
-        others = by_event.get((row.topic, row.message_id), [])
+        others = by_event.get((split_band(row.topic)[0], row.message_id), [])
         earlier = [one for one in others if one.id < row.id and _concerns(row, one)]
         if all(_supersedes(row, one) for one in earlier):
             found.obsolete.extend(earlier)
@@ -47,6 +48,8 @@ def _supersedes(row: Row, earlier: Earlier) -> bool:
 
 def _concerns(row: Row, earlier: Earlier) -> bool:
     """Tell whether two rows are about one event. A change without a key applies under every key."""
+    if row.topic != earlier.topic:  # A Celery task keeps its identity under another priority.
+        return is_schedule(task_headers(bytes(row.payload)))
     is_general = any(
         one.key is None and one.verb in {"cancel", "reschedule"} for one in (row, earlier)
     )

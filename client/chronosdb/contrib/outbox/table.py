@@ -56,7 +56,7 @@ _STAMP: Final = """
         ) AS summed WHERE earlier < ?
     )"""
 _HAS_STAMPED: Final = (
-    "(topic, message_id) IN (SELECT topic, message_id FROM chronos_outbox WHERE batch IS NOT NULL)"
+    "message_id IN (SELECT message_id FROM chronos_outbox WHERE batch IS NOT NULL)"
 )
 #: A batch ends with the row that crosses this size, so the largest event still fits a transaction.
 _BATCH_BYTES: Final = 1024 * 1024
@@ -233,7 +233,7 @@ class Table:
         return [Row(*row) for row in rows]
 
     def parked_before(self, row_id: int) -> list[Earlier]:
-        """Return the parked rows below an id that have a stamped row's topic and message id."""
+        """Return the parked rows below an id that have a stamped row's message id."""
         rows = self._sql(
             "SELECT id, verb, topic, message_id, key FROM chronos_outbox"  # noqa: S608
             f" WHERE id < ? AND error IS NOT NULL AND {_HAS_STAMPED} ORDER BY id",
