@@ -497,6 +497,7 @@ def test_recurring_tasks_follow_the_settings(jobs, bare, db, tmp_path):
     ("entry", "text"),
     [
         ({"every": 5}, "dotted path"),
+        ({"task": "tests.contrib.django_jobs.echo", "every": 5, "args": ["z" * 20_000]}, "16384"),
         ({"task": "tests.contrib.django_jobs.echo", "cron": "0 24 * * *"}, "not a cron expression"),
         ({"task": "tests.contrib.django_jobs.echo"}, "either 'cron' or 'every'"),
         ({"task": "tests.contrib.django_jobs.echo", "every": 5, "arg": 1}, "'arg' is unknown"),

@@ -22,6 +22,9 @@ DECLARED_BY: Final = "django_schedule_of"
 #: The arguments of `Schedules.put` that an entry may have.
 _TIMING: Final = ("cron", "every", "tz", "catch_up", "jitter", "overlap", "expires_after")
 _KEYS: Final = ("task", "args", "kwargs", "queue_name", "priority", *_TIMING)
+#: The limits of a schedule. A worker that hit one would already have stored the other entries.
+_NAME_CHARS: Final = 80
+_PAYLOAD_BYTES: Final = 16 * 1024
 
 
 def declared(backend: ChronosBackend) -> dict[str, dict[str, Any]]:
@@ -61,10 +64,17 @@ def _arguments(backend: ChronosBackend, name: object, entry: object) -> dict[str
         **{key: entry[key] for key in _TIMING if key in entry},
     }
     check_timing(**timing)
+    # It has no time or id of its own, so that storing it again changes nothing.
+    payload = records.encode(records.ready(task, "", args, kwargs, backend.alias))
+    if len(payload) > _PAYLOAD_BYTES:
+        raise ValueError(
+            f"with its arguments it has {len(payload)} bytes; at most {_PAYLOAD_BYTES} fit"
+        )
+    if len(f"{backend.config.prefix}.{name}") > _NAME_CHARS:
+        raise ValueError(f"with the prefix, the name may have at most {_NAME_CHARS} characters")
     return {
         "topic": backend.topics.of(task.queue_name, task.priority),
-        # It has no time or id of its own, so that storing it again changes nothing.
-        "payload": records.encode(records.ready(task, "", args, kwargs, backend.alias)),
+        "payload": payload,
         "meta": {DECLARED_BY: backend.config.prefix},
         **timing,
     }
