@@ -20,7 +20,7 @@ PREFIX: Final = "CHRONOS_"
 #: Variables that are not node settings; the `chronos` CLI may share the node's shell.
 COMMAND_VARIABLES: Final = frozenset(
     {"CHRONOS_CONFIG", "CHRONOS_SERVER", "CHRONOS_TIMEOUT", "CHRONOS_JSON"}
-    | {"CHRONOS_TOKEN", "CHRONOS_TOKEN_FILE"}
+    | {"CHRONOS_TOKEN", "CHRONOS_TOKEN_FILE", "CHRONOS_OUTBOX_DSN"}
     | {"CHRONOS_TLS", "CHRONOS_TLS_CLIENT_CERT", "CHRONOS_TLS_CLIENT_KEY"}
 )
 #: Variables that Kubernetes injects into every pod for services named chronos*.
