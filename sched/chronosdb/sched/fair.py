@@ -9,8 +9,8 @@ from __future__ import annotations
 import struct
 import weakref
 from collections import OrderedDict
-from functools import partial
 from itertools import groupby
+from types import MethodType
 from typing import TYPE_CHECKING, Final
 
 from chronosdb.sched.group import Grant
@@ -63,14 +63,14 @@ class FairQueue(LookAheadQueue):
         self._retry_turns: OrderedDict[bytes, bytearray] = OrderedDict()
         # The keys of the unsettled events that were delivered.
         self._owners: dict[int, bytes] = {}
-        self._retries.on_due = partial(FairQueue._list_retries, weakref.proxy(self))
+        self._retries.on_due = MethodType(FairQueue._list_retries, weakref.proxy(self))
         # Events that had their turn, but were put back unhandled. They go first: in the order of
         # their turns if they were never sent, and else in position order, which is that of each key.
         # The next is last: an empty list is far smaller than an empty deque.
         self._unhandled: list[Run] = []
         self._must_sort = False
         # The keys of withheld events. Their later events get no turn, which keeps each key's order.
-        self._withheld_keys: set[bytes] = set()
+        self._withheld_keys: dict[bytes, None] = {}  # An empty set is three times as large.
 
     def end_withholding(self) -> None:
         """Make the withheld events deliverable, by reading all keys again."""
@@ -163,7 +163,7 @@ class FairQueue(LookAheadQueue):
             first, start = start, start + len(list(same))
             key = shortened(whole_key or b"")
             if key and self.withheld.count and self.withheld.overlaps(first, start):
-                self._withheld_keys.add(key)
+                self._withheld_keys[key] = None
             if key in self._withheld_keys:
                 continue
             runs = self._turns.setdefault(key, bytearray())

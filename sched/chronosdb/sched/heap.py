@@ -18,7 +18,7 @@ class LazyHeap(Generic[T]):
     __slots__ = ("_heap", "_held")
 
     def __init__(self) -> None:
-        self._held: set[T] = set()
+        self._held: dict[T, None] = {}  # An empty set is three times as large.
         # Invariant: contains every live item, possibly twice, and may contain discarded ones.
         self._heap: list[T] = []
 
@@ -28,12 +28,12 @@ class LazyHeap(Generic[T]):
     def add(self, item: T) -> None:
         """Add `item` unless it is present."""
         if item not in self._held:
-            self._held.add(item)
+            self._held[item] = None
             heapq.heappush(self._heap, item)
 
     def discard(self, item: T) -> None:
         """Remove `item` if it is present."""
-        self._held.discard(item)
+        self._held.pop(item, None)
         if len(self._heap) > 2 * len(self._held) + 64:
             self._heap = sorted(self._held)
 
@@ -48,5 +48,5 @@ class LazyHeap(Generic[T]):
         item = self.min()
         assert item is not None
         heapq.heappop(self._heap)
-        self._held.remove(item)
+        del self._held[item]
         return item

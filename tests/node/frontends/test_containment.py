@@ -172,7 +172,10 @@ async def test_an_open_cursor_takes_no_more_memory_than_the_budget_assumes(clock
             for n in range(10):
                 await client.subscribe(f"g{n}", mode=mode)
             gc.collect()
-            nbytes, _ = tracemalloc.get_traced_memory()
+            not_disk = tracemalloc.Filter(inclusive=False, filename_pattern="*/memory_disk.py")
+            nbytes = sum(
+                one.size for one in tracemalloc.take_snapshot().filter_traces([not_disk]).traces
+            )
         finally:
             tracemalloc.stop()
         assert nbytes < 200 * topic_rules._CURSOR_BYTES

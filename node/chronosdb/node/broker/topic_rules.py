@@ -18,8 +18,8 @@ from chronosdb.wire.units import format_duration
 
 #: The default replication factor in a cluster with at least this many nodes.
 DEFAULT_REPLICATION: Final = 3
-#: A group has a cursor in each partition of its topic. An idle one takes up to 7 KB on the leader,
-#: and 1 KB on a follower.
+#: A group has a cursor in each partition of its topic. An idle one takes up to 8 KB on the leader,
+#: and 1 KB on a follower. Its first delivery adds 2 KB for the roster.
 _CURSOR_BYTES: Final = 8 * 1024
 
 

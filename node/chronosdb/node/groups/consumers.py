@@ -133,7 +133,7 @@ class Consumers:
             joined(None)
             self._members_changed(key, group)
             for partition in group.partitions.values():
-                partition.dispatcher.group(member.group).grace.greet([member])
+                partition.dispatcher.group(member.group).greet([member])
             for partition in self._led_of(member.topic):
                 if partition.id.partition not in group.partitions:
                     self._open_in(key, group, partition)
@@ -368,7 +368,7 @@ class Consumers:
                     self._open_group(partition, key[1], group.mode)
                     group.partitions[partition.id.partition] = partition
                     self._assign(key, group, changed=[partition.id.partition])
-                    partition.dispatcher.group(key[1]).grace.greet(group.members.values())
+                    partition.dispatcher.group(key[1]).greet(group.members.values())
 
         try:
             partition.create_group(key[1], self._start(partition, key[1], group.start), on_created)

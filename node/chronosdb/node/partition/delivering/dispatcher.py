@@ -11,6 +11,7 @@ from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
+from types import MethodType
 from typing import Final
 
 import trio
@@ -19,7 +20,7 @@ from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.failures import FailureWriter
 from chronosdb.node.partition.delivering.gate import Gate
-from chronosdb.node.partition.delivering.grace import Grace, GraceRules
+from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.group import Group, ignore
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member
@@ -134,7 +135,7 @@ class Dispatcher:
         self.on_open: Callable[[Group], None] = lambda _group: None
         #: The positions that are being withdrawn from all groups.
         self.withdrawing = RunSet()
-        self._on_dead_letters = on_dead_letters
+        self._host = self._new_host(on_dead_letters)
         self._groups: dict[str, Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
@@ -190,7 +191,7 @@ class Dispatcher:
         self._active.clear()
         self._committer.listeners.clear()
         self._committer.on_fired = lambda: None
-        del self.sender, self._prefetcher, self.in_memory, self.on_open
+        del self._host, self.sender, self._prefetcher, self.in_memory, self.on_open
 
     def wake(self) -> None:
         """Make the dispatcher check for deliverable events."""
@@ -224,11 +225,12 @@ class Dispatcher:
             # The retries may have been saved while a clock was ahead.
             if (peak_ms := self._state.times.peak_ms(self._state.applied_ms)) > now_ms:
                 queue.set_back(peak_ms - now_ms, now_ms)
-            host = self._host_of(name)
+            # A bound method takes a third of the memory of a `partial`.
+            host = self._host._replace(wake=MethodType(self._wake_group, name))
             group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
-            group.grace = Grace(group, self.grace_rules, self._led_ms)
+            group.grace_rules, group.led_ms = self.grace_rules, self._led_ms
             if group.is_recovered and saved.roster is not None:
                 group.grace.begin(saved.roster, self._recovered_end)
             self._groups[name] = group
@@ -490,7 +492,7 @@ class Dispatcher:
         else:
             self._agenda.at(group.reclaimer.due_ms, group.host.wake)
 
-    def _host_of(self, name: str) -> Host:
+    def _new_host(self, on_dead_letters: Callable[[Sequence[DeadLetter]], None]) -> Host:
         return Host(
             self._partition,
             self._committer,
@@ -498,8 +500,8 @@ class Dispatcher:
             self._now_ms,
             self._env.clock.now_ms,
             self._env.random.random,
-            partial(self._wake_group, name),
-            self._on_dead_letters,
+            self.wake,
+            on_dead_letters,
             self.withdrawn,
             agenda=self._agenda,
             monotonic_ms=self._env.clock.monotonic_ms,
@@ -507,7 +509,7 @@ class Dispatcher:
         )
 
     def _reader(self, queue: GroupQueue, host: Host) -> GroupReader:
-        spawn = partial(self._spawn, host.wake)
+        spawn = MethodType(self._spawn, host.wake)
         if isinstance(queue, LookAheadQueue):
             return KeyedReader(self._events, self._prefetcher, spawn, queue)
         return GroupReader(self._events, self._prefetcher, spawn, queue.cursor.low)

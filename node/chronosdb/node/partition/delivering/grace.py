@@ -14,7 +14,7 @@ a later attempt.
 from __future__ import annotations
 
 import weakref
-from collections import Counter
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from functools import partial
@@ -97,7 +97,7 @@ class Grace:
         self.is_complete = False
         #: The members that hold or may get leases, by id, and how many of them share each entry.
         self._members: dict[int, Member] = {}
-        self._sharers = Counter[int]()
+        self._sharers: defaultdict[int, int] = defaultdict(int)
         #: The ids of the members that were asked for their leases, and whether each has answered.
         self._answered: dict[int, bool] = {}
         #: The entries of the former leader's roster that have not reported, and their deadline.

@@ -14,7 +14,7 @@ from typing import Final
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.failures import Cause
 from chronosdb.node.partition.delivering.gate import Gate
-from chronosdb.node.partition.delivering.grace import Grace
+from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Reclaimer
 from chronosdb.node.partition.delivering.pool import Pool
@@ -85,7 +85,22 @@ class Group:
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
     reclaimer: Reclaimer = field(default_factory=Reclaimer)
-    grace: Grace = field(init=False)
+    #: The arguments of `grace`, which a group that has never delivered does without.
+    grace_rules: GraceRules = field(init=False)
+    led_ms: int = 0
+    _grace: Grace | None = None
+
+    @property
+    def grace(self) -> Grace:
+        """What keeps its leases through a change of leader."""
+        if self._grace is None:
+            self._grace = Grace(self, self.grace_rules, self.led_ms)
+        return self._grace
+
+    def greet(self, members: Iterable[Member]) -> None:
+        """Ask those of some members that may have leases for them."""
+        if self._grace is not None:
+            self._grace.greet(members)
 
     @property
     def has_letter_backlog(self) -> bool:
@@ -111,7 +126,7 @@ class Group:
             if any(self.queue.in_flight(one.id) for one in self.former):
                 return None
             self.former.clear()
-        grace = self.grace
+        grace = self._grace or self.grace
         if (member := self.pool.sole) is not None:
             if member.capacity() > 0 and (member.id in grace.admitted or grace.admit(member)):
                 return member

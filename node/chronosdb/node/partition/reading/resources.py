@@ -97,6 +97,8 @@ class BufferedPage:
 class PageBuffer:
     """A queue of read-ahead event batches. It may be emptied when another buffer needs memory."""
 
+    __slots__ = ("_resources", "pages")
+
     def __init__(self, resources: ReadResources) -> None:
         self._resources = resources
         #: Not a deque, which is ten times larger when empty: each open cursor has two buffers.
