@@ -3,33 +3,44 @@
 from __future__ import annotations
 
 import types
-from collections.abc import Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator
 from contextvars import Context
-from typing import Any, TypeVar
+from typing import Any, Final
 
-T = TypeVar("T")
+_ENDED: Final = object()
+
+
+def start_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> Awaitable[None] | None:
+    """Run a coroutine until it has to wait. Return its rest, if any, which must be awaited at once."""
+    request = context.run(next, coroutine.__await__(), _ENDED)
+    return None if request is _ENDED else _rest(context, coroutine, request)
+
+
+async def run_in(context: Context, coroutine: Coroutine[Any, Any, None]) -> None:
+    """Await a coroutine, and run each of its steps in `context`."""
+    if rest := start_in(context, coroutine):
+        await rest
+
+
+def awaited_by(coroutine: Any) -> Any:
+    """Return what a suspended coroutine awaits, also if that has its own context."""
+    awaited = coroutine.cr_await
+    if getattr(awaited, "gi_code", None) is _rest.__code__:
+        return awaited.gi_frame.f_locals["coroutine"]
+    return awaited
 
 
 @types.coroutine
-def in_context(context: Context, coroutine: Coroutine[Any, Any, T]) -> Generator[Any, Any, T]:
-    """Await a coroutine, and run each of its steps in `context`."""
-    resume: Callable[[Any], Any] = coroutine.send
-    value = None
+def _rest(
+    context: Context, coroutine: Coroutine[Any, Any, None], request: object
+) -> Generator[Any, Any, None]:
+    resume: Callable[[Any], Any]
     while True:
-        try:
-            request = context.run(resume, value)
-        except StopIteration as end:
-            result: T = end.value
-            return result
         try:
             resume, value = coroutine.send, (yield request)
         except BaseException as error:  # noqa: BLE001 - passed on to the coroutine
             resume, value = coroutine.throw, error
-
-
-def awaited_by(coroutine: Any) -> Any:
-    """Return what a suspended coroutine awaits, looking through `in_context`."""
-    awaited = coroutine.cr_await
-    if getattr(awaited, "gi_code", None) is in_context.__code__:
-        return awaited.gi_frame.f_locals["coroutine"]
-    return awaited
+        try:
+            request = context.run(resume, value)
+        except StopIteration:
+            return

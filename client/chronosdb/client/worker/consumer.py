@@ -14,7 +14,7 @@ from anyio.lowlevel import checkpoint_if_cancelled, current_token
 
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
-from chronosdb.client.runtime.contexts import in_context
+from chronosdb.client.runtime.contexts import run_in, start_in
 from chronosdb.client.runtime.errors import leaf_exceptions
 from chronosdb.client.worker.handler import CallReport, Handler, Outcome
 from chronosdb.client.worker.handler_thread import HandlerThread
@@ -110,19 +110,21 @@ class Consumer:
                     event, error = await anext(events), None
                     # What a call sets, such as its tenant, must not reach the next event.
                     context, started_s = copy_context(), self._now()
-                    error = await in_context(context, self._call(slot, event, started_s))
+                    if rest := start_in(context, self._call(slot, event, started_s)):
+                        await rest
+                    error, slot.failure = slot.failure, None
                     if slot.expired:
                         break
                     if self._on_call is not None:
                         self._report(event, started_s, _outcome(error))
                     if error is not None:
-                        await in_context(context, self._fail(event, error))
+                        await run_in(context, self._fail(event, error))
             assert event is not None
             # Middleware may replace the timeout with another error, but not with success.
             timed_out = slot.timed_out or slot.scope.cancelled_caught
             self._report(event, started_s, "timeout" if timed_out else _outcome(error))
             if timed_out or error is not None:
-                await in_context(context, self._fail(event, error or slot.error()))
+                await run_in(context, self._fail(event, error or slot.error()))
         finally:
             if event is not None and not event.settled:
                 event.release()
@@ -140,8 +142,8 @@ class Consumer:
                     slot.expire(now_s)
             await anyio.sleep_until(next_s)
 
-    async def _call(self, slot: Slot, event: Delivery, now_s: float) -> BaseException | None:
-        """Call the handler and ack the event, or return the handler's exception."""
+    async def _call(self, slot: Slot, event: Delivery, now_s: float) -> None:
+        """Call the handler and ack the event, or leave the handler's exception in the slot."""
         event.keep_alive()
         self._running[slot] = now_s + self._handler.timeout_s
         if self._on_start is not None:
@@ -149,17 +151,16 @@ class Consumer:
         try:
             await slot.invoke(event)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - fails only this event
-            return error
+            slot.failure = error
         except BaseException as error:
-            if isinstance(error, asyncio.CancelledError) and not _is_cancelling():
-                return error  # The handler awaited something else that was cancelled.
-            slot.interrupted(error)
-            raise
+            if not isinstance(error, asyncio.CancelledError) or _is_cancelling():
+                slot.interrupted(error)
+                raise
+            slot.failure = error  # The handler awaited something else that was cancelled.
         finally:
             del self._running[slot]
-        if not event.settled and not slot.timed_out:
+        if slot.failure is None and not event.settled and not slot.timed_out:
             event.ack_nowait()
-        return None
 
     def _report(self, event: Delivery, started_s: float, outcome: Outcome) -> None:
         if self._on_call is None:

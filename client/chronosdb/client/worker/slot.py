@@ -51,6 +51,8 @@ class Slot:
         #: Whether the deadline has passed, and whether the handler was interrupted for it.
         self.expired = self.timed_out = False
         self._trace: TracebackType | None = None
+        #: The exception of the latest call.
+        self.failure: BaseException | None = None
 
     def expire(self, now_s: float) -> None:
         """Interrupt the running call, which has exceeded its timeout."""
