@@ -264,7 +264,7 @@ def test_running_out_of_descriptors_at_open_keeps_the_store(tmp_path):
     first_free = os.dup(0)
     os.close(first_free)
     refused = 0
-    for more in range(20):
+    for more in range(limits[0] - first_free):  # Higher descriptors may be in use.
         resource.setrlimit(resource.RLIMIT_NOFILE, (first_free + more, limits[1]))
         try:
             kv = LevelKV.open_or_rebuild(str(path))

@@ -303,7 +303,7 @@ async def test_a_damaged_clock_file_is_written_anew(clock, caplog):
 
 @pytest.mark.parametrize("code", [errno.EMFILE, errno.ENOSPC])
 async def test_a_node_outlives_a_lack_of_resources_for_its_clock_file(clock, caplog, code):
-    caplog.set_level("INFO")
+    caplog.set_level("DEBUG")
     async with broker(clock) as node:
         await trio.sleep(59)
         node.disk.fail_at(1, code)

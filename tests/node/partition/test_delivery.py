@@ -213,6 +213,7 @@ async def test_groups_with_a_backlog_take_turns(clock, monkeypatch):
         await node.wait(2000)
         with node.threads.held("read"):
             groups = {await client.subscribe(f"g{group}", credit=999) for group in range(5)}
+            await node.wait(10)  # The last member is on its roster by then.
         got = await client.drain(1)
         assert len(got) == 5 * 400
         assert {delivery.subscription for delivery in got[:1000]} == groups

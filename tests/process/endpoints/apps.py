@@ -17,8 +17,10 @@ def finish(header):
         file.write(f"{header('chronos-group')} {header('chronos-message-id')}\n")
 
 
-def refusal(way, header):
+def refusal(method, way, header):
     """Return the status with which a request is refused, if it is."""
+    if method != "POST":
+        return 405
     if way == "login" and header("authorization") != "Bearer letmein":
         return 401
     is_first = header("chronos-attempt") == "1"
@@ -31,7 +33,7 @@ def wsgi(environ, start_response):
 
     way = environ["PATH_INFO"][1:]
     environ["wsgi.input"].read()
-    if status := refusal(way, header):
+    if status := refusal(environ["REQUEST_METHOD"], way, header):
         start_response(f"{status} No", [("Retry-After", "1"), ("Content-Length", "0")])
         return
     if way in {"doubled", "no-content"}:  # gunicorn itself would not write these.
@@ -48,7 +50,7 @@ async def asgi(scope, receive, send):
     way = scope["path"][1:]
     while (await receive()).get("more_body"):
         pass
-    status = refusal(way, header) or (204 if way == "no-content" else 200)
+    status = refusal(scope["method"], way, header) or (204 if way == "no-content" else 200)
     extra = [(b"content-length", b"2")] if status == 204 else [(b"retry-after", b"1")]
     await send({"type": "http.response.start", "status": status, "headers": extra})
     disconnected = asyncio.ensure_future(receive())

@@ -10,7 +10,8 @@ const RAW = {
   "no-content": "HTTP/1.1 204 No Content\r\nContent-Length: 2\r\n\r\n{}",
 };
 
-async function handle({ url, headers }, response) {
+async function handle({ method, url, headers }, response) {
+  if (method !== "POST") return response.writeHead(405).end();
   const way = url.slice(1);
   const isFirst = headers["chronos-attempt"] === "1";
   const isStranger = way === "login" && headers.authorization !== "Bearer letmein";

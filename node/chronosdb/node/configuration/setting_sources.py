@@ -20,9 +20,10 @@ PREFIX: Final = "CHRONOS_"
 #: Variables that are not node settings; the `chronos` CLI may share the node's shell.
 COMMAND_VARIABLES: Final = frozenset(
     {"CHRONOS_CONFIG", "CHRONOS_SERVER", "CHRONOS_TIMEOUT", "CHRONOS_JSON"}
-    | {"CHRONOS_TOKEN", "CHRONOS_TOKEN_FILE", "CHRONOS_OUTBOX_DSN"}
+    | {"CHRONOS_TOKEN", "CHRONOS_TOKEN_FILE"}
     | {"CHRONOS_TLS", "CHRONOS_TLS_CLIENT_CERT", "CHRONOS_TLS_CLIENT_KEY"}
 )
+_PLUGIN_VARIABLES: Final = frozenset({"CHRONOS_OUTBOX_DSN"})
 #: Variables that Kubernetes injects into every pod for services named chronos*.
 _INJECTED: Final = re.compile(r"CHRONOS_(\w+_)?(PORT(_\d+_\w+)?|SERVICE_(HOST|PORT)(_\w+)?)")
 
@@ -106,7 +107,7 @@ def _option(one: Setting) -> click.Option:
 
 
 def _is_foreign(name: str, value: str, known: Container[str]) -> bool:
-    if name in COMMAND_VARIABLES:
+    if name in COMMAND_VARIABLES | _PLUGIN_VARIABLES:
         return True
     # For a service named chronos-workers, Kubernetes sets CHRONOS_WORKERS_PORT=tcp://10.0.0.1:80.
     return _INJECTED.fullmatch(name) is not None and (name not in known or "://" in value)
