@@ -138,10 +138,18 @@ async def test_listing_pending_events_bounds_read_ahead_across_partitions(
 ) -> None:
     async with topic_broker(clock, partitions=64) as (node, _), node.library() as db:
         due_ms = node.now_ms + 3_600_000
-        large = Event(payload=bytes(100_000), schedule_ts=due_ms)
-        await db.publish_many("t", [large] * 400)
+        large = [
+            Event(payload=bytes(100_000), schedule_ts=due_ms, message_id=f"large-{n}")
+            for n in range(400)
+        ]
+        await db.publish_many("t", large)
+
+        def in_memory():
+            listed = [one for one in gc.get_objects() if type(one) is StoredEvent]
+            return sum(one.message_id.startswith("large-") for one in listed)
+
         held: list[int] = []
         async for _ in db.pending("t"):
-            held.append(0 if held else sum(type(o) is StoredEvent for o in gc.get_objects()))
+            held.append(0 if held else in_memory())
         assert len(held) == 400
         assert 60 <= held[0] <= 64 * 3
