@@ -79,6 +79,9 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             recurring.declared(self)
         except ImproperlyConfigured as error:
             yield checks.Error(str(error), id="chronosdb.E002")
+        else:
+            for text in recurring.mismatched_arguments(self):
+                yield checks.Warning(text, hint="Correct 'args' or 'kwargs'.", id="chronosdb.W003")
 
     def sharing_outbox(self) -> list[ChronosBackend]:
         """Return the back ends that use this one's outbox table, itself included."""

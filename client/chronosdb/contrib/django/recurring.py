@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import inspect
 import re
-from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Final
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, Protocol
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -12,10 +13,9 @@ from django.utils.module_loading import import_string
 
 from chronosdb.client import check_timing
 from chronosdb.contrib.django import records
+from chronosdb.contrib.django.config import Config
 from chronosdb.contrib.django.frameworks import framework_of
-
-if TYPE_CHECKING:
-    from chronosdb.contrib.django.backend import ChronosBackend
+from chronosdb.contrib.django.topics import Topics
 
 #: The header that marks a schedule, and its events, as declared in the settings of a prefix.
 DECLARED_BY: Final = "django_schedule_of"
@@ -27,7 +27,16 @@ _NAME_CHARS: Final = 80
 _PAYLOAD_BYTES: Final = 16 * 1024
 
 
-def declared(backend: ChronosBackend) -> dict[str, dict[str, Any]]:
+class Backend(Protocol):
+    """The parts of a `ChronosBackend` that define its schedules."""
+
+    alias: str
+    config: Config
+    schedules: Mapping[str, Any]
+    topics: Topics
+
+
+def declared(backend: Backend) -> dict[str, dict[str, Any]]:
     """Return the arguments of `Schedules.put` by name. Raises ImproperlyConfigured; needs no node."""
     found = {}
     for name, entry in backend.schedules.items():
@@ -38,12 +47,24 @@ def declared(backend: ChronosBackend) -> dict[str, dict[str, Any]]:
     return found
 
 
-def place_in_settings(backend: ChronosBackend, name: str) -> str:
+def mismatched_arguments(backend: Backend) -> Iterator[str]:
+    """Describe each entry whose task cannot take its arguments. `declared` must have passed."""
+    for name, entry in backend.schedules.items():
+        task = import_string(entry["task"])
+        context = [None] if task.takes_context else []
+        signature = inspect.signature(task.func, follow_wrapped=False)
+        try:
+            signature.bind(*context, *entry.get("args", ()), **entry.get("kwargs", {}))
+        except TypeError as error:
+            yield f"{place_in_settings(backend, name)}: each run would fail: {error}"
+
+
+def place_in_settings(backend: Backend, name: str) -> str:
     """Name an entry for an error message."""
     return f"TASKS[{backend.alias!r}]['OPTIONS']['schedules'][{name!r}]"
 
 
-def _arguments(backend: ChronosBackend, name: object, entry: object) -> dict[str, Any]:
+def _arguments(backend: Backend, name: object, entry: object) -> dict[str, Any]:
     if not (isinstance(name, str) and re.fullmatch(r"(?a)[\w.-]+", name)):
         raise ValueError("the name must be letters, digits, '.', '_' or '-'")
     if not isinstance(entry, Mapping) or not isinstance(entry.get("task"), str):
