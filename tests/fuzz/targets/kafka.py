@@ -5,7 +5,7 @@ from __future__ import annotations
 import struct
 from random import Random
 
-from chronosdb.node.api.fired_log import FiredEvents
+from chronosdb.node.api.kafka.fired_log import FiredEvents
 from chronosdb.node.frontends.kafka.errors import KafkaError
 from chronosdb.node.frontends.kafka.primitives import Reader
 from chronosdb.node.frontends.kafka.record_decoder import RecordDecoder, open_batch

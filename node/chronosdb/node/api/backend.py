@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
-from chronosdb.node.api.kafka_transactions import KafkaTransactions
-from chronosdb.node.api.routes import RouteFinder
+from chronosdb.node.api.kafka.routes import RouteFinder
+from chronosdb.node.api.kafka.transactions import KafkaTransactions
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.api.webhooks.admin import WebhookAdmin
 from chronosdb.node.backup.exporter import Exporter

@@ -15,10 +15,10 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.backend import Backend
-from chronosdb.node.api.kafka_transactions import KafkaTransactions
+from chronosdb.node.api.kafka.routes import RouteFinder
+from chronosdb.node.api.kafka.transactions import KafkaTransactions
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.api.restoring import Restorer
-from chronosdb.node.api.routes import RouteFinder
 from chronosdb.node.api.service import Service
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.app.clustered import ClusterMode

@@ -7,9 +7,9 @@ import pytest
 from msgspec.structs import astuple
 
 from chronosdb.node.api.access import ANONYMOUS, Credentials, Policy
-from chronosdb.node.api.kafka_values import Identity
+from chronosdb.node.api.kafka.producing import Sequenced
+from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
-from chronosdb.node.api.producing import Sequenced
 from chronosdb.node.groups.kafka.values import Caller, Join
 from chronosdb.node.peers.stateless_messages import Pull, SettleLeases
 from chronosdb.wire import messages as m

@@ -4,7 +4,7 @@ from dataclasses import asdict, replace
 
 import trio
 
-from chronosdb.node.api.routes import RouteFinder, node_number
+from chronosdb.node.api.kafka.routes import RouteFinder, node_number
 from chronosdb.node.configuration.config import Address
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster

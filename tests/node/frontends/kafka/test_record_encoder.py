@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from chronosdb.node.api.fired_log import FiredEvents
+from chronosdb.node.api.kafka.fired_log import FiredEvents
 from chronosdb.node.frontends.kafka.record_encoder import RecordEncoder
 from chronosdb.wire import EventBatch, Row, encode_batch
 from tests.support.kafka import records_in

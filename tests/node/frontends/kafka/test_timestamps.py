@@ -5,8 +5,8 @@ from random import Random
 import pytest
 import trio
 
-from chronosdb.node.api import time_search
-from chronosdb.node.api.fired_log import FiredLog
+from chronosdb.node.api.kafka import time_search
+from chronosdb.node.api.kafka.fired_log import FiredLog
 from chronosdb.node.partition.trimming import compaction
 from tests.support.kafka import kafka_broker, record, records_in
 

@@ -7,8 +7,8 @@ import pytest
 import trio
 
 from chronosdb.client import Conflict
-from chronosdb.node.api import kafka_transactions
 from chronosdb.node.api.access import ANONYMOUS
+from chronosdb.node.api.kafka import transactions as kafka_transactions
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.partition.stored.describe import describe
 from chronosdb.node.partition.writing import producers

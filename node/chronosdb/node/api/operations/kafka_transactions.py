@@ -8,9 +8,9 @@ from msgspec import Meta
 
 from chronosdb.node.api.access import Action
 from chronosdb.node.api.base_session import BaseSession
-from chronosdb.node.api.kafka_transactions import key_of
+from chronosdb.node.api.kafka.producing import Sequenced, change_to_cancel, produced_effects
+from chronosdb.node.api.kafka.transactions import key_of
 from chronosdb.node.api.operation import operation
-from chronosdb.node.api.producing import Sequenced, change_to_cancel, produced_effects
 from chronosdb.node.api.resources import on_any_topic, on_group, on_topic
 from chronosdb.node.groups.kafka.values import Caller
 from chronosdb.node.metadata.feature_gate import require_level

@@ -10,18 +10,18 @@ from dataclasses import replace
 
 from chronosdb.node.api.access import Action, Permission
 from chronosdb.node.api.base_session import BaseSession
-from chronosdb.node.api.fired_log import FiredLog, PositionRange
-from chronosdb.node.api.operation import operation
-from chronosdb.node.api.producing import (
+from chronosdb.node.api.kafka.fired_log import FiredLog, PositionRange
+from chronosdb.node.api.kafka.producing import (
     Sequenced,
     cancel_elsewhere,
     change_to_cancel,
     first_position,
     produced_effects,
 )
+from chronosdb.node.api.kafka.routes import Routes
+from chronosdb.node.api.kafka.time_search import TimeSearch
+from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_session, on_topic
-from chronosdb.node.api.routes import Routes
-from chronosdb.node.api.time_search import TimeSearch
 from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Placement

@@ -11,7 +11,7 @@ from uuid import UUID
 
 import trio
 
-from chronosdb.node.api.fired_log import FiredEvents, FiredLog, PositionRange
+from chronosdb.node.api.kafka.fired_log import FiredEvents, FiredLog, PositionRange
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import KafkaError, code_of
 from chronosdb.node.frontends.kafka.metadata import topic_uuid

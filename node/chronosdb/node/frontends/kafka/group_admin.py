@@ -7,7 +7,7 @@ from contextlib import suppress
 
 import trio
 
-from chronosdb.node.api.kafka_values import Description, State
+from chronosdb.node.api.kafka.values import Description, State
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.group_errors import group_code
 from chronosdb.node.frontends.kafka.names import group_id_of, group_name

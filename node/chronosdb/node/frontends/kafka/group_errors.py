@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from chronosdb.node.api.kafka_values import GroupError
+from chronosdb.node.api.kafka.values import GroupError
 from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.wire.errors import ChronosError, Conflict, NotLeader

@@ -8,7 +8,7 @@ from typing import Final, TypeAlias, TypeVar
 
 import trio
 
-from chronosdb.node.api.kafka_values import OFFSET_METADATA_CHARS_MAX, Caller, Offset
+from chronosdb.node.api.kafka.values import OFFSET_METADATA_CHARS_MAX, Caller, Offset
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.group_errors import group_code
 from chronosdb.node.frontends.kafka.groups import caller_of

@@ -6,8 +6,8 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.api.kafka_values import NO_GENERATION, Assignment, Caller, GroupError, Join
-from chronosdb.node.api.routes import Routes
+from chronosdb.node.api.kafka.routes import Routes
+from chronosdb.node.api.kafka.values import NO_GENERATION, Assignment, Caller, GroupError, Join
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.consumer_protocol import assigned_partitions, subscribed_topics
 from chronosdb.node.frontends.kafka.errors import KafkaError

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final
 from uuid import UUID
 
-from chronosdb.node.api.routes import Routes, node_number
+from chronosdb.node.api.kafka.routes import Routes, node_number
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import code_of
 from chronosdb.node.frontends.kafka.first_use import create_missing

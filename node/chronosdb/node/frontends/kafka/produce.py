@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from chronosdb.node.api.producing import OutOfSequence, Sequenced, StaleProducer
+from chronosdb.node.api.kafka.producing import OutOfSequence, Sequenced, StaleProducer
 from chronosdb.node.frontends.kafka.call import Call, Deferred
 from chronosdb.node.frontends.kafka.errors import KafkaError, code_of, refusal_code
 from chronosdb.node.frontends.kafka.record_decoder import InvalidRecord, RecordDecoder, open_batch

@@ -18,7 +18,7 @@ import msgspec
 import numpy as np
 
 from chronosdb.client.meta import decode_meta
-from chronosdb.node.api.fired_log import FiredEvents
+from chronosdb.node.api.kafka.fired_log import FiredEvents
 from chronosdb.node.frontends.kafka.delivery_header import DELIVERY, ENTRIES, with_delivery
 from chronosdb.node.frontends.kafka.primitives import uvarint
 from chronosdb.node.frontends.kafka.record_format import (

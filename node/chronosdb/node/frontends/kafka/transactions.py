@@ -12,7 +12,7 @@ from functools import partial
 from typing import Final
 
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
-from chronosdb.node.api.kafka_values import NO_GENERATION, Caller, Identity
+from chronosdb.node.api.kafka.values import NO_GENERATION, Caller, Identity
 from chronosdb.node.frontends.kafka.call import Call
 from chronosdb.node.frontends.kafka.errors import KafkaError, refusal_code
 from chronosdb.node.frontends.kafka.group_errors import group_code, transaction_code

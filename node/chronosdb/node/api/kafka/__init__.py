@@ -1,0 +1,1 @@
+"""What only the operations of Kafka clients need."""
