@@ -5,11 +5,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from chronosdb.client import Event, Seams
-from chronosdb.client.meta import encode_meta
 from chronosdb.client.publishing.columns import FRAME_BYTES, FRAME_EVENTS, Columns, columns_of
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.meta import encode_meta
 
 EVENTS = st.lists(
     st.builds(

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.limits import MAX_META_BYTES
+from chronosdb.wire.meta import decode_meta, encode_meta
 
 VALUES = (
     st.text()

@@ -11,7 +11,6 @@ from typing import Any, Final
 
 import msgspec
 
-from chronosdb.client.meta import decode_meta
 from chronosdb.node.commands.log import find_live_logs
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
@@ -31,6 +30,7 @@ from chronosdb.wal import (
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import EXPIRES, RELATIVE
 from chronosdb.wire.letters import FailureInfo, split_failure_info
+from chronosdb.wire.meta import decode_meta
 from tests.proof.history import Recorder, content_of
 from tests.proof.metadata_view import metadata_view
 

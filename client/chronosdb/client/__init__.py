@@ -32,7 +32,6 @@ from chronosdb.client.results import (
     Story,
 )
 from chronosdb.client.runtime.seams import Seams, StreamFactory
-from chronosdb.client.time_warning import ImplausibleTimeWarning
 from chronosdb.client.transaction import Transaction
 from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
@@ -74,6 +73,7 @@ from chronosdb.wire.messages import (
     WorkerInfo,
 )
 from chronosdb.wire.retention import RetentionWarning
+from chronosdb.wire.time_warning import ImplausibleTimeWarning
 
 __all__ = [
     "Access",

@@ -18,25 +18,6 @@ from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.group_events import group_events, retry_now
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.administration.webhooks import Webhooks
-from chronosdb.client.arguments import (
-    BUFFER_BYTES,
-    check_acks,
-    check_buffer_bytes,
-    check_count,
-    check_credits,
-    check_group_settings,
-    check_mode,
-    check_name,
-    check_partitions,
-    check_reset,
-    check_safety,
-    check_settings,
-    check_start,
-    check_text,
-    due_time,
-    span_ms,
-    time_ms,
-)
 from chronosdb.client.consuming.attachment import SubscriptionOptions
 from chronosdb.client.consuming.commits import CommitSender
 from chronosdb.client.consuming.inbox import Inbox
@@ -82,11 +63,29 @@ from chronosdb.client.results import (
     Story,
 )
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.client.time_warning import warn_if_implausible
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
 from chronosdb.wire import Event
 from chronosdb.wire import messages as m
+from chronosdb.wire.arguments import (
+    BUFFER_BYTES,
+    check_acks,
+    check_buffer_bytes,
+    check_count,
+    check_credits,
+    check_group_settings,
+    check_mode,
+    check_name,
+    check_partitions,
+    check_reset,
+    check_safety,
+    check_settings,
+    check_start,
+    check_text,
+    due_time,
+    span_ms,
+    time_ms,
+)
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, Mode
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
@@ -118,6 +117,7 @@ from chronosdb.wire.messages import (
     TopicInfo,
 )
 from chronosdb.wire.retention import RetentionWarning, window_warning
+from chronosdb.wire.time_warning import warn_if_implausible
 
 T = TypeVar("T")
 

@@ -7,8 +7,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
 from typing import Final, TypeAlias
 
-from chronosdb.client.arguments import check_name, due_time
-from chronosdb.client.meta import encode_meta
 from chronosdb.client.publishing.columns import check_events
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
@@ -16,6 +14,7 @@ from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
+from chronosdb.wire.arguments import check_name, due_time
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.effects import Verb, check_transaction_size
 from chronosdb.wire.errors import InvalidArgument
@@ -31,6 +30,7 @@ from chronosdb.wire.event import (
     check_message_id,
 )
 from chronosdb.wire.json_payload import NO_JSON, payload_of
+from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.text import text_id
 
 #: It has no NullHandler, so that its warnings reach stderr even if logging is not configured.

@@ -12,7 +12,6 @@ import msgspec
 
 from chronosdb.client.administration.dead_letters import _letters as letters_of
 from chronosdb.client.consuming.chunk import Chunk
-from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.client.results import page_events
 from chronosdb.node.partition.runs import decode_runs
@@ -21,6 +20,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.letters import Selection
 from chronosdb.wire.messages.replay import ReplayBy
+from chronosdb.wire.meta import decode_meta, encode_meta
 from tests.fuzz.samples import BATCH, FROM_SERVER, PLACE, ROWS
 from tests.fuzz.target import Feature, Target, error_feature
 from tests.fuzz.targets.wire import mutate_message

@@ -6,10 +6,10 @@ from collections.abc import Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
-from chronosdb.client.arguments import check_count, check_name, check_text, span_ms
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import messages as m
+from chronosdb.wire.arguments import check_count, check_name, check_text, span_ms
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import (

@@ -18,15 +18,14 @@ from typing import Any, Final, Self, TypeAlias
 import anyio
 from msgspec.structs import asdict
 
-from chronosdb.client.arguments import check_count, check_name, check_rate, time_ms
 from chronosdb.client.consuming.runs import encode_runs, runs_of
-from chronosdb.client.meta import decode_meta
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.publisher import IN_FLIGHT_BYTES, publish_request
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Row, encode_batch, partition_for
 from chronosdb.wire import messages as m
+from chronosdb.wire.arguments import check_count, check_name, check_rate, time_ms
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.effects import Verb
 from chronosdb.wire.errors import ChronosError, NotFound
@@ -44,6 +43,7 @@ from chronosdb.wire.letters import (
 )
 from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.messages.dead_letters import MAX_RETRY_IDS, LetterRange
+from chronosdb.wire.meta import decode_meta
 
 # Not under "chronosdb.client", which is silent unless the application configures logging.
 logger = logging.getLogger("chronosdb.dlq")

@@ -10,7 +10,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from chronosdb.client.arguments import (
+from chronosdb.client.network.cluster import Cluster
+from chronosdb.wire import messages as m
+from chronosdb.wire.arguments import (
     check_count,
     check_name,
     check_text,
@@ -18,9 +20,6 @@ from chronosdb.client.arguments import (
     span_ms,
     time_ms,
 )
-from chronosdb.client.meta import decode_meta, encode_meta
-from chronosdb.client.network.cluster import Cluster
-from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, Duration, Key, Meta, MetaValue, Time, check_key
 from chronosdb.wire.json_payload import NO_JSON, payload_of
@@ -32,6 +31,7 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_PAYLOAD_BYTES,
 )
 from chronosdb.wire.messages.schedules import AUTO
+from chronosdb.wire.meta import decode_meta, encode_meta
 from chronosdb.wire.zones import interval_warning, zone_name
 
 #: Only keeps values encodable; the node enforces the real limits.

@@ -9,7 +9,6 @@ import anyio.to_thread
 import click
 
 from chronosdb.client import Client, Delivery, DeliveryBatch, Subscription
-from chronosdb.client.arguments import MODES
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.output import json_line
 from chronosdb.client.cli.time_options import (
@@ -25,6 +24,7 @@ from chronosdb.client.cli.values import (
     parsed_by,
 )
 from chronosdb.client.joining import join_group
+from chronosdb.wire.arguments import MODES
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.limits import MAX_CREDITS
 

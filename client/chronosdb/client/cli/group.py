@@ -7,7 +7,6 @@ from typing import Any
 import click
 
 from chronosdb.client import GroupControls, GroupInfo, GroupMove, GroupSummary
-from chronosdb.client.arguments import MODES, check_group_settings
 from chronosdb.client.cli import group_events
 from chronosdb.client.cli.confirm import confirm, yes_option
 from chronosdb.client.cli.context import App, Group, pass_app
@@ -23,6 +22,7 @@ from chronosdb.client.cli.values import (
     parsed_by,
     struct_json,
 )
+from chronosdb.wire.arguments import MODES, check_group_settings
 from chronosdb.wire.choices import Mode
 
 

@@ -11,7 +11,6 @@ from typing import Any, Final
 import click
 
 from chronosdb.client import Client, PublishResult
-from chronosdb.client.arguments import ACKS
 from chronosdb.client.cli.context import App, Command, pass_app
 from chronosdb.client.cli.importing.command import check_file, publish_file
 from chronosdb.client.cli.importing.event_file import EventFile
@@ -20,6 +19,7 @@ from chronosdb.client.cli.time_options import cli_due, cli_time, current_zone, t
 from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.wire.arguments import ACKS
 from chronosdb.wire.choices import AckLevel
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import format_time, is_now, parse_delay_ms

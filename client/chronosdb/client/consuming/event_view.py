@@ -7,9 +7,9 @@ from typing import Any, Generic, Protocol, TypeVar
 import msgspec
 
 from chronosdb.client.consuming.read_batch import ReadBatch
-from chronosdb.client.meta import decode_meta
 from chronosdb.wire.event import MetaValue
 from chronosdb.wire.json_payload import decode_json
+from chronosdb.wire.meta import decode_meta
 
 
 class Columns(Protocol):

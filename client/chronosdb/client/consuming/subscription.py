@@ -13,7 +13,6 @@ from typing import Final, Self, TypeVar
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.arguments import check_count, check_credits, span_ms
 from chronosdb.client.consuming.attachment import Attachment, Source
 from chronosdb.client.consuming.chunk import OPEN, Chunk, Slice
 from chronosdb.client.consuming.claims import claim
@@ -26,6 +25,7 @@ from chronosdb.client.consuming.runs import Run
 from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.transaction import EffectList, TransactionBlock
+from chronosdb.wire.arguments import check_count, check_credits, span_ms
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotLeader
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_CREDITS, MAX_DELAY_MS

@@ -14,7 +14,6 @@ from typing import Final, NamedTuple, cast
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.meta import encode_meta
 from chronosdb.client.network.cluster import Cluster, SentRequest
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import (
@@ -33,6 +32,7 @@ from chronosdb.wire import Event, Row
 from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import ChronosError, InvalidArgument
+from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.single import encode_single
 
 #: Roughly how long events wait behind an earlier frame, whose leader may have failed.

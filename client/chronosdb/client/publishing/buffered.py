@@ -15,7 +15,6 @@ import anyio
 import anyio.lowlevel
 from anyio.abc import TaskGroup
 
-from chronosdb.client.arguments import as_seconds
 from chronosdb.client.publishing.failures import UnseenFailures
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
@@ -25,6 +24,7 @@ from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Event
+from chronosdb.wire.arguments import as_seconds
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.event import Data, Duration, Key, MessageId, Meta, Time
 from chronosdb.wire.json_payload import NO_JSON, payload_of

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, TypeVar, cast
 
-from chronosdb.client.meta import encode_meta
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.wire import Event, encode_columns
 from chronosdb.wire.batch import NOW, RELATIVE
+from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.routing import group_by_partition
 
 T = TypeVar("T")

@@ -8,11 +8,11 @@ from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import dataclass
 from typing import Final, TypeAlias
 
-from chronosdb.client.meta import encode_meta
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.registry import Registry
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Event, Meta
+from chronosdb.wire.meta import encode_meta
 
 _log: Final = logging.getLogger(__name__)
 

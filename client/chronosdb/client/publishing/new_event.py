@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from chronosdb.client.arguments import check_name, due_time, expiry_time
-from chronosdb.client.meta import encode_meta
 from chronosdb.client.publishing.hooks import deferred
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Event
+from chronosdb.wire.arguments import check_name, due_time, expiry_time
 from chronosdb.wire.event import Data, Duration, Key, MessageId, Meta, Time
 from chronosdb.wire.json_payload import NO_JSON, payload_of
+from chronosdb.wire.meta import encode_meta
 
 _SEAMS: Final = Seams()
 

@@ -10,7 +10,6 @@ from hashlib import blake2b
 from itertools import chain, repeat
 from typing import Final, NamedTuple
 
-from chronosdb.client.arguments import check_text
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.connection import RequestFactory
 from chronosdb.client.network.leader_cache import Partition
@@ -31,6 +30,7 @@ from chronosdb.client.results import PublishResult
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
+from chronosdb.wire.arguments import check_text
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.messages.events import states_of
 

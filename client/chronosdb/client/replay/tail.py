@@ -11,7 +11,6 @@ from typing import Final, Self
 import anyio
 from anyio.abc import TaskGroup
 
-from chronosdb.client.arguments import span_ms
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.merge import Merge
@@ -19,6 +18,7 @@ from chronosdb.client.replay.options import ReplayOptions
 from chronosdb.client.replay.source import Source, Wakeup, ahead_bytes, fix_end_points
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
+from chronosdb.wire.arguments import span_ms
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.event import Duration
 from chronosdb.wire.limits import MAX_DELAY_MS, MAX_REPLAYS

@@ -15,7 +15,6 @@ from chronosdb.client.administration.cluster import ClusterAdmin
 from chronosdb.client.administration.dead_letters import DeadLetters
 from chronosdb.client.administration.schedules import Schedules
 from chronosdb.client.administration.webhooks import Webhooks
-from chronosdb.client.arguments import BUFFER_BYTES, check_acks, check_name
 from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.network.tls import Tls
@@ -34,6 +33,7 @@ from chronosdb.client.sync.tail import SyncTail
 from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.client.transaction import Transaction
+from chronosdb.wire.arguments import BUFFER_BYTES, check_acks, check_name
 from chronosdb.wire.choices import AckLevel, Mode
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time

@@ -11,7 +11,14 @@ from typing import Final, TypeVar
 
 import anyio
 
-from chronosdb.client.arguments import (
+from chronosdb.client.client import Client
+from chronosdb.client.runtime.background import background_tasks
+from chronosdb.client.runtime.registry import Registry
+from chronosdb.client.worker.handler import CallReport, Handler, Middleware
+from chronosdb.client.worker.signals import TERMINATION, on_signals
+from chronosdb.client.worker.signature import bind, is_async
+from chronosdb.client.worker.supervisor import Supervisor, WorkerStatus
+from chronosdb.wire.arguments import (
     BUFFER_BYTES,
     check_buffer_bytes,
     check_count,
@@ -20,13 +27,6 @@ from chronosdb.client.arguments import (
     check_name,
     span_ms,
 )
-from chronosdb.client.client import Client
-from chronosdb.client.runtime.background import background_tasks
-from chronosdb.client.runtime.registry import Registry
-from chronosdb.client.worker.handler import CallReport, Handler, Middleware
-from chronosdb.client.worker.signals import TERMINATION, on_signals
-from chronosdb.client.worker.signature import bind, is_async
-from chronosdb.client.worker.supervisor import Supervisor, WorkerStatus
 from chronosdb.wire.choices import Mode
 from chronosdb.wire.controls import check_control
 from chronosdb.wire.errors import InvalidArgument

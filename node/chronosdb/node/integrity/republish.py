@@ -12,7 +12,6 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from chronosdb.client import Client
-from chronosdb.client.meta import decode_meta
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.carry import Carry
 from chronosdb.node.partition.stored.log_time import LogTime
@@ -24,6 +23,7 @@ from chronosdb.wire import Event, EventBatch
 from chronosdb.wire.batch import ERASED, TARGETED
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound
 from chronosdb.wire.letters import SUFFIX
+from chronosdb.wire.meta import decode_meta
 
 _BATCH_EVENTS: Final = 1000
 _BATCH_BYTES: Final = 4 * 1024 * 1024

@@ -10,14 +10,14 @@ from typing import Final, TypeAlias, TypeVar, TypeVarTuple
 import msgspec
 from msgspec import UNSET, Raw, UnsetType
 
-from chronosdb.client.arguments import span_ms
 from chronosdb.client.cli.importing.options import DEFAULTS, META_PREFIX, ReadOptions
 from chronosdb.client.cli.importing.text import ENCODING_ADVICE
 from chronosdb.client.cli.time_options import LONG_AGO, LONG_AGO_WARNING
-from chronosdb.client.meta import encode_meta
+from chronosdb.wire.arguments import span_ms
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.event import Event, Meta
 from chronosdb.wire.limits import MAX_META_BYTES, MAX_TIME_MS
+from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import MissingZone, is_now, parse_delay_ms, parse_time_ms
 from chronosdb.wire.unreadable import json_problem

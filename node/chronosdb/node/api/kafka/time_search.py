@@ -12,9 +12,9 @@ from typing import Final, TypeAlias
 
 import trio
 
-from chronosdb.client.meta import decode_meta
 from chronosdb.node.api.kafka.fired_log import FiredEvents, FiredLog
 from chronosdb.wire.kafka_headers import TIMESTAMP, is_timestamp
+from chronosdb.wire.meta import decode_meta
 
 #: A search allows for producers' clocks by beginning this much earlier, in time and in positions.
 _SKEW_MS: Final = 1000

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from chronosdb.client.arguments import MODES
+from chronosdb.wire.arguments import MODES
 from chronosdb.wire.messages.events import STATES
 
 #: The values of the text fields of responses.

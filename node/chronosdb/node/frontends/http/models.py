@@ -9,13 +9,13 @@ from typing import Annotated, Any, Final, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, Struct, UnsetType, field
 
-from chronosdb.client.arguments import span_ms
-from chronosdb.client.meta import decode_meta, encode_meta
 from chronosdb.wire import EventBatch, limits
 from chronosdb.wire import messages as m
+from chronosdb.wire.arguments import span_ms
 from chronosdb.wire.epoch import check_delay
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import check_key, check_payload
+from chronosdb.wire.meta import decode_meta, encode_meta
 from chronosdb.wire.text import text_id
 from chronosdb.wire.times import is_now, parse_time_ms
 

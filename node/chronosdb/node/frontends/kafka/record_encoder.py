@@ -17,7 +17,6 @@ from typing import Any, Final, TypeAlias
 import msgspec
 import numpy as np
 
-from chronosdb.client.meta import decode_meta
 from chronosdb.node.api.kafka.fired_log import FiredEvents
 from chronosdb.node.frontends.kafka.delivery_header import DELIVERY, ENTRIES, with_delivery
 from chronosdb.node.frontends.kafka.primitives import uvarint
@@ -43,6 +42,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire.errors import ProtocolError
 from chronosdb.wire.kafka_headers import is_timestamp
 from chronosdb.wire.limits import MAX_TIME_MS
+from chronosdb.wire.meta import decode_meta
 from chronosdb.wire.unreadable import UNREADABLE
 
 #: The size of one step, which bounds how long timers wait for the event loop.

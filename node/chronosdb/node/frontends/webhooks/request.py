@@ -13,13 +13,13 @@ from urllib.parse import quote_from_bytes
 
 import msgspec
 
-from chronosdb.client.meta import decode_meta
 from chronosdb.node.api.operations.stateless import Lease
 from chronosdb.node.api.webhooks.targets import Target
 from chronosdb.node.frontends.http.guard import WEBHOOK_AGENT
 from chronosdb.node.frontends.http.models import header_value
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
+from chronosdb.wire.meta import decode_meta
 from chronosdb.wire.unreadable import UNREADABLE
 
 Headers: TypeAlias = list[tuple[bytes, bytes]]

@@ -11,7 +11,6 @@ from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
 import trio
 from msgspec import Meta, msgpack
 
-from chronosdb.client.arguments import check_acks, expiry_time
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.api.access import Action
@@ -32,6 +31,7 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.node.frontends.http.problems import HttpError
 from chronosdb.wire import Row, encode_batch, partition_for
+from chronosdb.wire.arguments import check_acks, expiry_time
 from chronosdb.wire.batch import NOW, RELATIVE
 from chronosdb.wire.errors import (
     ChronosError,

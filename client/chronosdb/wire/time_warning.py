@@ -1,0 +1,38 @@
+"""The warning about a number that is valid as epoch milliseconds but was hardly meant as such."""
+
+from __future__ import annotations
+
+import inspect
+import warnings
+from collections.abc import Callable
+
+from chronosdb.wire.epoch import EPOCH_SECONDS, NEAR_EPOCH_MS, format_time, is_compact_date
+
+
+class ImplausibleTimeWarning(UserWarning):
+    """A time in epoch ms looks like a delay (`at=60`) or a date (`at=20300105`)."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(message)
+
+
+def warn_if_implausible(what: str, time_ms: int, now_ms: Callable[[], int]) -> None:
+    """Warn about the argument `what`, unless it is 0 or 1, or a virtual clock is near 1970."""
+    if 10**12 <= time_ms < 10**13:
+        return
+    if (1 < time_ms < EPOCH_SECONDS.start or is_compact_date(time_ms)) and now_ms() > NEAR_EPOCH_MS:
+        # The text has only the date, so that Python shows it once for a loop over similar values.
+        warnings.warn(
+            f"{what} is read as epoch milliseconds, and means {format_time(time_ms).split('T')[0]};"
+            " pass an aware datetime, or after= for a delay",
+            ImplausibleTimeWarning,
+            stacklevel=_caller_level(),
+        )
+
+
+def _caller_level() -> int:
+    """Return the `stacklevel` of the nearest caller outside this library."""
+    level, frame = 0, inspect.currentframe()
+    while frame is not None and frame.f_globals.get("__name__", "").startswith("chronosdb."):
+        level, frame = level + 1, frame.f_back
+    return level
