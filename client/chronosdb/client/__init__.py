@@ -22,7 +22,6 @@ from chronosdb.client.publishing.new_event import prepare_event
 from chronosdb.client.replay.event import ReplayedEvent
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail
-from chronosdb.client.restoring import CancelPeriod
 from chronosdb.client.results import (
     EraseResult,
     GroupEvent,
@@ -37,6 +36,7 @@ from chronosdb.client.worker.consumer import WorkerStuck
 from chronosdb.client.worker.handler import CallReport, Job
 from chronosdb.client.worker.supervisor import WorkerStatus
 from chronosdb.client.worker.worker import Worker, add_worker_middleware
+from chronosdb.wire.bulk import CancelPeriod
 from chronosdb.wire.errors import (
     AuthError,
     ChronosError,

@@ -28,7 +28,7 @@ from chronosdb.client.consuming.transacting import Transactor
 from chronosdb.client.lookup import ChangeResult, Lookup
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
-from chronosdb.client.pending import PendingFilter, cancel_where, count_pending, list_pending
+from chronosdb.client.pending import count_pending, list_pending, walk
 from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination, FirstAttempt
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.columns import check_events
@@ -46,14 +46,6 @@ from chronosdb.client.publishing.shared_frames import SharedFrames
 from chronosdb.client.replay.options import ReplayOptions, check_follow, check_speed, replay_options
 from chronosdb.client.replay.replay import Replay
 from chronosdb.client.replay.tail import Tail, open_tail
-from chronosdb.client.restoring import (
-    OVERDUE_CHOICES,
-    CancelPeriod,
-    Overdue,
-    check_no_overdue,
-    restore,
-    restore_request,
-)
 from chronosdb.client.results import (
     EraseResult,
     GroupEvent,
@@ -65,7 +57,7 @@ from chronosdb.client.results import (
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.client.transaction import EffectList, TransactionBlock, warn_of_dropped
-from chronosdb.wire import Event
+from chronosdb.wire import Event, bulk
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import (
     BUFFER_BYTES,
@@ -87,6 +79,7 @@ from chronosdb.wire.arguments import (
     time_ms,
 )
 from chronosdb.wire.batch import NOW
+from chronosdb.wire.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
 from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, Mode
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.event import (
@@ -590,17 +583,19 @@ class Client:
         """
         selection = self._pending_filter(topic, start, end, key)
         partitions = (await self._topics.describe(topic)).partitions
-        withdraw = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else None
         period = period or CancelPeriod()
-        return await cancel_where(
-            self._cluster,
+        total, _ = await bulk.cancel(
+            self._cluster.call,
+            partial(walk, partitions),
             selection,
-            partitions,
+            queued=queued,
+            retries=retries,
             dry_run=bool(dry_run),
-            withdraw=withdraw,
-            period=period,
             cancel_id=period.cancel_id or self._ids.token().hex(),
+            period=period,
+            now_s=anyio.current_time,
         )
+        return total
 
     async def restore_cancelled(
         self,
@@ -638,26 +633,23 @@ class Client:
         """
         if overdue not in (None, *OVERDUE_CHOICES):
             raise InvalidArgument(f'overdue must be "deliver" or "skip", not {overdue!r}')
-        kind = restore_request(cancel_id)
-        now_ms, selection = self._seams.now_ms, self._pending_filter(topic, start, end, key)
-        since_ms = MIN_TIME_MS if since is None else time_ms("since", since, now_ms)
-        until_ms = MAX_TIME_MS + 1 if until is None else time_ms("until", until, now_ms)
+        kind = bulk.restore_request(cancel_id)
+        selection = self._pending_filter(topic, start, end, key)
+        since_ms = None if since is None else time_ms("since", since, self._seams.now_ms)
+        until_ms = None if until is None else time_ms("until", until, self._seams.now_ms)
         partitions = (await self._topics.describe(topic)).partitions
-
-        async def run(*, with_overdue: bool, dry_run: bool) -> RestoreResult:
-            fields = since_ms, until_ms, *selection.criteria, with_overdue, dry_run
-            return await restore(
-                self._cluster,
-                partitions,
-                lambda index, after: kind(0, topic, index, *fields, after, self._ids.token()),
-            )
-
-        if dry_run:
-            return await run(with_overdue=overdue == "deliver", dry_run=True)
-        if overdue is None:
-            check_no_overdue(await run(with_overdue=False, dry_run=True))
-        # Without a choice, an event that has fallen due since that check is only moments late.
-        return await run(with_overdue=overdue != "skip", dry_run=False)
+        result, _ = await bulk.restore(
+            self._cluster.call,
+            partial(walk, partitions),
+            selection,
+            kind=kind,
+            since_ms=since_ms,
+            until_ms=until_ms,
+            overdue=overdue,
+            dry_run=dry_run,
+            new_token=self._ids.token,
+        )
+        return result
 
     async def erase(self, topic: str, *, key: Key, dry_run: bool = False) -> EraseResult:
         """Erase all events and dead letters of a key, for good, and return their numbers.

@@ -1,4 +1,4 @@
-"""Listing, counting and cancelling of pending events.
+"""Listing, counting and walking over pending events.
 
 Every partition is asked, even for one key; see `chronosdb.wire.routing`.
 """
@@ -7,15 +7,12 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
-from typing import Any, Final
-
-import anyio
+from typing import Final
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.restoring import CancelPeriod
 from chronosdb.client.results import StoredEvent, page_events
 from chronosdb.wire import messages as m
+from chronosdb.wire.bulk import PendingFilter, Step
 from chronosdb.wire.limits import MAX_PAGE_ROWS
 from chronosdb.wire.messages.pending import Place
 
@@ -24,21 +21,6 @@ _PAGE_ROWS: Final = 1000
 _PAGE_ROWS_MIN: Final = 16
 _PAGE_BYTES: Final = 16 * 1024 * 1024
 _PAGE_BYTES_MIN: Final = 64 * 1024
-
-
-@dataclass(frozen=True, slots=True)
-class PendingFilter:
-    """A filter for pending events due in [start_ms, end_ms), optionally with one key."""
-
-    topic: str
-    start_ms: int
-    end_ms: int
-    key: bytes | None
-
-    @property
-    def criteria(self) -> tuple[int, int, bytes | None]:
-        """The fields that select events in a request."""
-        return self.start_ms, self.end_ms, self.key
 
 
 async def list_pending(
@@ -67,32 +49,12 @@ async def count_pending(cluster: Cluster, selection: PendingFilter, partitions: 
     return sum(reply.count for reply in await cluster.call_each(requests))
 
 
-async def cancel_where(
-    cluster: Cluster,
-    selection: PendingFilter,
-    partitions: int,
-    *,
-    dry_run: bool,
-    withdraw: type[m.WithdrawWhere] | None,
-    period: CancelPeriod,
-    cancel_id: str,
-) -> int:
-    """Cancel the matching pending events, `withdraw` the fired ones, and return their number."""
-    total, kind = 0, withdraw or m.CancelWhere
-    for index in range(partitions):
-        where = selection.topic, index, *selection.criteria
-        after: Any = None  # Each kind of request has its own cursor.
-        while True:
-            sent_s = anyio.current_time()
-            reply: m.CancelledWhere | m.WithdrawnWhere = await cluster.call(
-                kind(0, *where, after, MAX_PAGE_ROWS, dry_run, cancel_id)
-            )
-            total += reply.count
-            period.include(reply, sent_s, cancel_id)
-            after = reply.next
-            if after is None:
-                break
-    return total
+async def walk(partitions: int, step: Step) -> None:
+    """Take a step for every page of every partition, in turn."""
+    for partition in range(partitions):
+        after = await step(partition, None)
+        while after is not None:
+            after = await step(partition, after)
 
 
 class _Cursor:

@@ -9,6 +9,7 @@ import msgspec
 
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
+from chronosdb.wire.bulk import RestoreResult as RestoreResult  # noqa: PLC0414
 from chronosdb.wire.checked_column import checked_column
 from chronosdb.wire.choices import EventState
 from chronosdb.wire.event import MetaValue
@@ -49,26 +50,6 @@ class EraseResult(msgspec.Struct, frozen=True):
     events: int
     pending: int
     dead_letters: int
-
-
-class RestoreResult(msgspec.Struct, frozen=True):
-    """How many cancelled events are pending again, and how many were left alone for each reason."""
-
-    restored: int = 0
-    #: Their due time has passed.
-    overdue: int = 0
-    #: Cancelled by `replace=True`, or occurrences of a schedule that was changed or paused since.
-    replaced: int = 0
-    #: A later event has the id. That includes the events that an earlier call has restored.
-    id_in_use: int = 0
-    erased: int = 0
-    expired: int = 0
-    #: Cancelled before the topic's dedup window.
-    forgotten: int = 0
-    #: If retention has deleted the start of the period, the time at which the log begins (epoch ms).
-    searched_from: int | None = None
-    #: Cancelled once more after the bulk cancel that is being undone by its id.
-    cancelled_again: int = 0
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -10,6 +10,7 @@ from trio.testing import wait_all_tasks_blocked
 
 from chronosdb.node.api.access import ANONYMOUS, Policy
 from chronosdb.node.api.operation import OPERATIONS
+from chronosdb.node.api.operations.leaders import LEADER_REQUESTS
 from chronosdb.node.api.service import Session
 from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
@@ -17,6 +18,7 @@ from chronosdb.wire.errors import AuthError
 from tests.support.in_process import START_MS, broker, topic_broker
 from tests.support.raw_client import event
 
+METHODS = {name: one for name, one in OPERATIONS.items() if one.schema not in LEADER_REQUESTS}
 SUBSCRIPTION = 77
 BATCH = memoryview(encode_batch([event("a")]))
 RUNS = memoryview(array("q", [0, 1]).tobytes())
@@ -170,7 +172,9 @@ class HideSecrets(Policy):
 def test_every_public_session_method_is_a_declared_operation():
     public = {name for name in dir(Session) if not name.startswith("_")}
     awaitable_wrappers = {"subscribe", "ack", "nack"}
-    assert public - awaitable_wrappers - {"wake", "close", "stall_limits"} == set(OPERATIONS)
+    assert public - awaitable_wrappers - {"wake", "close", "stall_limits", "on_leader"} == set(
+        METHODS
+    )
 
 
 def test_every_client_message_has_an_operation_and_a_row_here():
@@ -182,7 +186,7 @@ def test_every_client_message_has_an_operation_and_a_row_here():
 
 
 def test_every_argument_has_a_schema_field_that_validates_it():
-    for name, operation in OPERATIONS.items():
+    for name, operation in METHODS.items():
         arguments = set(inspect.signature(getattr(Session, name)).parameters)
         assert arguments - {"self", "done", "room", "client", "request"} <= set(
             operation.schema.__struct_fields__

@@ -113,7 +113,7 @@ async def test_arguments_are_checked_against_the_protocol_bounds(autojump_clock)
             "message_id": lambda: session.get("t", 0, b""),
             "due_ms": lambda: session.reschedule("t", 0, b"a", -(2**70)),
             "name": lambda: session.create_topic("a b", 1, {}),
-            "limit": lambda: session.list_pending("t", 0, start_ms=0, end_ms=1, limit=0),
+            "limit": lambda: session.on_leader(m.ListPending(0, "t", 0, 0, 1, None, None, limit=0)),
             "request": lambda: session.subscribe(m.Subscribe(0, 1, "t", "g", "odd", "latest", 1)),
         }.items():
             with pytest.raises(InvalidArgument, match=f"invalid {argument}:"):

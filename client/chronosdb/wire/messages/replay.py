@@ -93,6 +93,32 @@ class Replay(Request[ReplayOpened], frozen=True, array_like=True, tag=40):
     place: ReplayPlace | None
     credit: ReplayBytes
 
+    @staticmethod
+    def without_stream(
+        topic: str,
+        partition: int,
+        by: ReplayBy,
+        *,
+        start: int | None,
+        end: int | None,
+        place: ReplayPlace | None,
+        credit: int = 0,
+    ) -> Replay:
+        """Return a request that a node makes itself, to locate a replay or to read one page."""
+        return Replay(
+            0,
+            0,
+            topic,
+            partition,
+            by,
+            start,
+            end,
+            key=None,
+            follow=False,
+            place=place,
+            credit=credit,
+        )
+
 
 class Replayed(Message, frozen=True, array_like=True, tag=42):
     """A batch of replayed events. Its size in bytes counts against the flow-control credit.

@@ -8,6 +8,7 @@ from chronosdb.node.api.auth.accounts import Accounts
 from chronosdb.node.api.auth.schedule_owners import ScheduleOwners
 from chronosdb.node.api.kafka.routes import RouteFinder
 from chronosdb.node.api.kafka.transactions import KafkaTransactions
+from chronosdb.node.api.restoring import Restorer
 from chronosdb.node.api.transactions import Transactions
 from chronosdb.node.api.webhooks.admin import WebhookAdmin
 from chronosdb.node.backup.exporter import Exporter
@@ -44,7 +45,7 @@ class Administration:
     finalizer: Finalizer
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Backend:
     """The components shared by all sessions of a node. Front ends must not use them directly."""
 
@@ -60,6 +61,7 @@ class Backend:
     letters: DeadLetters
     stories: Stories
     withdrawer: Withdrawer
+    restorer: Restorer
     eraser: Eraser
     puller: Puller
     pull_server: PullServer

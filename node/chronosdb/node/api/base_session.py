@@ -9,7 +9,6 @@ from typing import TypeAlias, TypeVar
 
 from chronosdb.node.api.access import Action, Kind, Permission, Policy, Principal, Resource
 from chronosdb.node.api.backend import Backend
-from chronosdb.node.broker.router import Routable
 from chronosdb.node.groups.subscription import Subscription
 from chronosdb.node.groups.tally import Tally
 from chronosdb.node.metadata.feature_gate import require_level
@@ -20,7 +19,6 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound
 
 T = TypeVar("T")
-A = TypeVar("A", bound=m.Message)
 
 #: A completion callback.
 Done: TypeAlias = Callable[[T | ChronosError], None]
@@ -115,10 +113,6 @@ class BaseSession:
         if self._broker.unopened(topic, index):
             await self._open(topic, index)
         return self._broker.partition(topic, index, expected_count)
-
-    async def _on_leader(self, request: Routable[A]) -> A:
-        """Run a request on its partition. If another node leads that, see `forwards`."""
-        return await self._router.call(request, forward=self.forwards)
 
     def _require(self, kind: type[m.Message], action: str = "") -> None:
         """Raise Conflict unless every node can read the records that a kind of request writes."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Container, Mapping
 from dataclasses import dataclass
 from functools import wraps
 from typing import Any, Final, TypeAlias, TypeVar, cast
@@ -27,13 +27,13 @@ _Check: TypeAlias = Callable[[tuple[Any, ...], dict[str, Any]], Needs]
 
 @dataclass(frozen=True, slots=True)
 class Operation:
-    """The kind of access that a `Session` method needs, and the schema of its arguments."""
+    """The kind of access that an operation needs, and the schema of its arguments."""
 
     action: Action
     schema: type[m.Message]
 
 
-#: Every declared operation, by method name.
+#: Every declared operation, by name.
 OPERATIONS: Final[dict[str, Operation]] = {}
 
 
@@ -64,7 +64,7 @@ def operation(
         name = method.__name__
         OPERATIONS[name] = Operation(action, schema)
         signature = inspect.signature(method)
-        check = _checker(name, action, resource, also, _validator(signature, schema))
+        check = _checker(name, action, resource, also, signature=signature, schema=schema)
         if not inspect.iscoroutinefunction(method):
             assert not audited, "an audited operation must be async"
             return _guarded_function(method, check)
@@ -93,12 +93,16 @@ def _checker(
     action: Action,
     resource: Callable[..., Resource],
     also: Callable[..., Needs] | None,
-    validate: Callable[..., None],
+    *,
+    signature: inspect.Signature,
+    schema: type[m.Message],
 ) -> _Check:
+    validator = FieldValidator(schema, signature.parameters)
+
     def check(args: tuple[Any, ...], kwargs: dict[str, Any]) -> Needs:
         session = args[0]
         if not session.prevalidated:
-            validate(*args, **kwargs)
+            validator.validate(signature.bind(*args, **kwargs).arguments)
         needs: Needs = (Permission(action, resource(*args, **kwargs)),)
         if also is not None:
             needs += also(*args, **kwargs)
@@ -128,19 +132,29 @@ def client_error(error: ChronosError | WalError) -> ChronosError:
     return errors.from_log_error(error)
 
 
-def _validator(signature: inspect.Signature, schema: type[m.Message]) -> Callable[..., None]:
-    types = {field.name: field.type for field in msgspec.structs.fields(schema)}
-    types["request"] = schema
-    decoders = {
-        name: msgspec.msgpack.Decoder(types[name]) for name in signature.parameters if name in types
-    }
+class FieldValidator:
+    """Checks values against the bounds of a message's fields; "request" is the whole message."""
 
-    def validate(*args: Any, **kwargs: Any) -> None:
-        for name, value in signature.bind(*args, **kwargs).arguments.items():
-            if name in decoders:
+    def __init__(self, schema: type[m.Message], names: Container[str] | None = None) -> None:
+        types = {field.name: field.type for field in msgspec.structs.fields(schema)}
+        self._decoders = {
+            name: msgspec.msgpack.Decoder(kind)
+            for name, kind in (types | {"request": schema}).items()
+            if names is None or name in names
+        }
+
+    def validate(self, values: Mapping[str, Any]) -> None:
+        """Raise InvalidArgument for the first value that is out of bounds."""
+        for name, value in values.items():
+            if name in self._decoders:
                 try:  # msgspec checks the bounds inside a struct only while decoding.
-                    decoders[name].decode(m.encode(value))
+                    self._decoders[name].decode(m.encode(value))
                 except (msgspec.ValidationError, OverflowError, TypeError, UnicodeError) as error:
                     raise InvalidArgument(f"invalid {name}: {error}") from None
 
-    return validate
+
+def arguments_of(message: m.Message) -> dict[str, Any]:
+    """Return a message's fields by name, without its request number."""
+    arguments = msgspec.structs.asdict(message)
+    arguments.pop("request", None)
+    return arguments

@@ -13,7 +13,6 @@ from typing import Final
 
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.router import SCAN
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.due import Int64s
@@ -42,17 +41,18 @@ class Restorer:
         self._metadata = metadata
         self._locator = locator
 
-    def serve(self) -> None:
-        """Register the handler of `RestoreCancelled` and `UndoCancel`."""
-        self._broker.router.serve(m.UndoCancel, self._restore, SCAN)
-        self._broker.router.serve(m.RestoreCancelled, self._restore, SCAN)
-
-    async def _restore(self, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
+    async def restore(self, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
+        """Make a page of the events that were cancelled in a period pending again."""
         history, times = leader.history(), leader.state.times
-        period = request.since_ms, request.until_ms
-        span = Span(*map(times.to_log, period))
-        where = request.topic, request.partition
-        replay = m.Replay(0, 0, *where, "cancelled", *period, None, False, request.after, 0)
+        span = Span(times.to_log(request.since_ms), times.to_log(request.until_ms))
+        replay = m.Replay.without_stream(
+            request.topic,
+            request.partition,
+            "cancelled",
+            start=request.since_ms,
+            end=request.until_ms,
+            place=request.after,
+        )
         start = await leader.events.in_thread(
             partial(first_place, history, replay, leader.id.topic_id)
         )

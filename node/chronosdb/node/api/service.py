@@ -1,4 +1,6 @@
-"""The entry point for front ends: a `Session` has one method per client operation.
+"""The entry point for front ends: a `Session` performs the client operations.
+
+`on_leader` takes the requests that only go to a partition's leader. Each other operation is a method.
 
 Operations raise only `ChronosError`. Results with several fields reuse the response structs of
 `chronosdb.wire`, with request number 0. docs/protocol.md defines the arguments and results.
@@ -16,6 +18,8 @@ partition count that the caller routed with: a mismatch raises `NotFound`, and 0
 
 from __future__ import annotations
 
+from functools import partial
+
 import trio
 
 from chronosdb.node.api import events
@@ -23,7 +27,6 @@ from chronosdb.node.api.access import ANONYMOUS, Credentials, LoginRequired, Pol
 from chronosdb.node.api.auth.authenticator import Authenticator
 from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import Sink
-from chronosdb.node.api.operations import pending, stories
 from chronosdb.node.api.operations.accounts import AccountOperations
 from chronosdb.node.api.operations.cluster import ClusterOperations
 from chronosdb.node.api.operations.erasure import ErasureOperations
@@ -31,12 +34,11 @@ from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
 from chronosdb.node.api.operations.kafka_groups import KafkaGroupOperations
 from chronosdb.node.api.operations.kafka_transactions import KafkaTransactionOperations
-from chronosdb.node.api.operations.pending import PendingOperations
+from chronosdb.node.api.operations.leaders import LEADER_REQUESTS, LeaderOperations
 from chronosdb.node.api.operations.positions import PositionOperations
 from chronosdb.node.api.operations.replays import ReplayOperations
 from chronosdb.node.api.operations.schedules import ScheduleOperations
 from chronosdb.node.api.operations.stateless import StatelessOperations
-from chronosdb.node.api.operations.stories import StoryOperations
 from chronosdb.node.api.operations.subscriptions import SubscriptionOperations
 from chronosdb.node.api.operations.topics import TopicOperations
 from chronosdb.node.api.operations.transactions import TransactionOperations
@@ -48,8 +50,7 @@ from chronosdb.wire import messages as m
 
 class Session(
     EventOperations,
-    PendingOperations,
-    StoryOperations,
+    LeaderOperations,
     ErasureOperations,
     SubscriptionOperations,
     TransactionOperations,
@@ -80,8 +81,8 @@ class Service:
         self.policy = LoginRequired() if self.requires_login else Policy()
         self.webhook_targets = backend.webhooks.targets
         events.serve(backend.broker.router)
-        pending.serve(backend.broker.router)
-        stories.serve(backend)
+        for kind, declared in LEADER_REQUESTS.items():
+            backend.broker.router.serve(kind, partial(declared.handler, backend), declared.traffic)
         page.serve(backend.broker)
 
     async def run(self) -> None:

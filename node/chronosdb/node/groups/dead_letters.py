@@ -22,7 +22,6 @@ from typing import Final, TypeAlias
 from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.router import SCAN
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.metadata.feature_gate import require_level
@@ -65,11 +64,6 @@ class DeadLetters:
         self._router = broker.router
         self._consumers = consumers
         self._metadata = metadata
-        self._router.serve(
-            m.ListDeadLetters, lambda leader, r: _page(leader, r.position, r.limit), SCAN
-        )
-        self._router.serve(ListLastLetters, _last_page, SCAN)
-        self._router.serve(m.SettleDeadLetters, self._settle, SCAN)
         self._router.serve(RetryLetters, self._retry_page)
 
     async def retry(
@@ -111,7 +105,8 @@ class DeadLetters:
             ranges += (await self._router.call(RetryLetters(name, index))).remaining
         return ranges
 
-    async def _settle(self, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
+    async def settle(self, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
+        """Record that letters were redriven or purged, so that they are no longer listed."""
         await self._mark(leader, decode_runs(request.runs), _SETTLE_REASONS[request.outcome])
         return m.Done(NO_REQUEST)
 
@@ -142,7 +137,7 @@ class DeadLetters:
         start, stop = request.positions
         settle = partial(self._mark, leader, reason=SettleReason.ACKED)
         await settle(())  # Creates the redrive group, whose start time is part of each copy's id.
-        page = await _page(self._broker.partition(name, index), start, MAX_PAGE_ROWS)
+        page = await read_page(self._broker.partition(name, index), start, MAX_PAGE_ROWS)
         wanted = Selection(None if request.ids is None else frozenset(request.ids), request.group)
         letters = [letter for letter in wanted.of(page) if letter.position < stop]
         start = (
@@ -190,7 +185,7 @@ class DeadLetters:
         return letters
 
 
-async def _page(leader: Partition, position: int, limit: int) -> m.DeadLettersPage:
+async def read_page(leader: Partition, position: int, limit: int) -> m.DeadLettersPage:
     """Return up to `limit` letters that are not yet handled, starting at `position`."""
     runs = _first(min(limit, _LETTERS_MAX), open_letters(leader, position))
     if not runs:
@@ -218,7 +213,7 @@ async def _page(leader: Partition, position: int, limit: int) -> m.DeadLettersPa
     )
 
 
-async def _last_page(leader: Partition, request: ListLastLetters) -> m.DeadLettersPage:
+async def read_last_page(leader: Partition, request: ListLastLetters) -> m.DeadLettersPage:
     """Return the last unhandled letters below a position: as many as fit, in position order."""
     before = leader.committer.end_position if request.before is None else request.before
     limit = min(request.limit, _LETTERS_MAX)
@@ -226,9 +221,9 @@ async def _last_page(leader: Partition, request: ListLastLetters) -> m.DeadLette
         runs = [(start, min(stop, before)) for start, stop in open_letters(leader, 0)]
         mirrored = _first(limit, [(-stop, -start) for start, stop in runs[::-1] if start < stop])
         if not mirrored:
-            return await _page(leader, 0, 0)
+            return await read_page(leader, 0, 0)
         start, count = -mirrored[-1][1], sum(stop - start for start, stop in mirrored)
-        page = await _page(leader, start, count)
+        page = await read_page(leader, start, count)
         if count == 1 or page.next is None or page.next >= -mirrored[0][0]:
             return replace(page, next=start if start > runs[0][0] else None)
         limit = max(1, min(count - 1, len(page.positions.cast("q"))))

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.dead_letters import letter_id
-from chronosdb.node.broker.router import INTERNAL, SCAN, await_callback_in_time
+from chronosdb.node.broker.router import INTERNAL, await_callback_in_time
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.dead_letters import retry_id
 from chronosdb.node.groups.holders import Holders
@@ -69,11 +69,11 @@ class Stories:
         self._broker = broker
         self._consumers = consumers
         self._clock = clock
-        broker.router.serve(m.ListGroupEvents, self._list, SCAN)
-        broker.router.serve(m.RetryNow, self._retry_now, SCAN)
         broker.router.serve(FindLetter, _find_letter, INTERNAL)
 
-    async def tell(self, leader: Partition, found: Found, event: m.GetReply) -> m.StoryReply:
+    async def with_outcomes(
+        self, leader: Partition, found: Found, event: m.GetReply
+    ) -> m.StoryReply:
         """Add its outcome in each group to an event that was looked up."""
         firing = await _firing(leader, found)
         if firing is None:
@@ -145,7 +145,8 @@ class Stories:
             return await self._broker.router.call(FindLetter(topic.name, index, name))
         return LetterFound(None)
 
-    async def _list(self, leader: Partition, request: m.ListGroupEvents) -> m.GroupEventsPage:
+    async def list_events(self, leader: Partition, request: m.ListGroupEvents) -> m.GroupEventsPage:
+        """Return a page of a group's running or retrying events, or of both."""
         group, empty = request.group, memoryview(b"")
         info = await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = _active(leader, request)
@@ -178,7 +179,8 @@ class Stories:
             positions[len(events)] if len(events) < len(positions) else None,
         )
 
-    async def _retry_now(self, leader: Partition, request: m.RetryNow) -> m.RetriedNow:
+    async def retry_now(self, leader: Partition, request: m.RetryNow) -> m.RetriedNow:
+        """Make a group's waiting retries due: those of the given ids, or a page of all."""
         group, following = request.group, None
         await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = [await self._position(leader, group, one) for one in request.ids or ()]

@@ -9,7 +9,7 @@ from typing import Final
 import numpy as np
 
 from chronosdb.node.broker.broker import Broker
-from chronosdb.node.broker.router import SCAN, await_callback_in_time
+from chronosdb.node.broker.router import await_callback_in_time
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.holders import Holders
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
@@ -36,10 +36,6 @@ class Withdrawer:
         self._stories = stories
         self._broker = broker
         self._consumers = consumers
-        broker.router.serve(m.Withdraw, self._one, SCAN)
-        broker.router.serve(m.WithdrawRetries, self._one, SCAN)
-        broker.router.serve(m.WithdrawWhere, self._where, SCAN)
-        broker.router.serve(m.WithdrawRetriesWhere, self._where, SCAN)
 
     async def erase(self, leader: Partition, positions: RunSet) -> None:
         """End all deliveries of erased events, after getting back those in consumers' buffers."""
@@ -51,7 +47,8 @@ class Withdrawer:
                 plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
                 await leader.withdrawals.write(_checked(leader, plan))
 
-    async def _one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
+    async def withdraw_one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
+        """Cancel an event, or withdraw it from the groups that have not started it."""
         message_id, retries = request.message_id, isinstance(request, m.WithdrawRetries)
         cancel = partial(leader.change, message_id, None, key=request.key)
         outcome: Outcome = await await_callback_in_time(cancel)
@@ -72,7 +69,8 @@ class Withdrawer:
                     outcome = "partly_cancelled"
         return m.Changed(NO_REQUEST, outcome)
 
-    async def _where(self, leader: Partition, request: m.WithdrawWhere) -> m.WithdrawnWhere:
+    async def withdraw_where(self, leader: Partition, request: m.WithdrawWhere) -> m.WithdrawnWhere:
+        """Cancel or withdraw a page of the events in a range of due times."""
         wanted = pending.Range(request.start_ms, request.end_ms, request.key)
         if request.after is None or not request.after[0]:
             return await self._cancel_pending(leader, request, wanted)

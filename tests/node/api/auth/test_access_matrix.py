@@ -10,6 +10,7 @@ from chronosdb.node.api.access import ANONYMOUS, Credentials, Policy
 from chronosdb.node.api.kafka.producing import Sequenced
 from chronosdb.node.api.kafka.values import Identity
 from chronosdb.node.api.operation import OPERATIONS
+from chronosdb.node.api.operations.leaders import ListLastLetters, RescheduleWhere
 from chronosdb.node.groups.kafka.values import Caller, Join
 from chronosdb.node.peers.stateless_messages import Pull, SettleLeases
 from chronosdb.wire import messages as m
@@ -28,14 +29,14 @@ CALLS = {
     "get": ("read topic", ("t", 0, b"a")),
     "cancel": ("change topic", ("t", 0, b"a")),
     "reschedule": ("change topic", ("t", 0, b"a", 1)),
-    "reschedule_where": ("change topic", ("t", 0)),
+    "reschedule_where": ("change topic", (RescheduleWhere("t", 0, 0, 1, None, None, 1, 1),)),
     "pull": ("consume group", (Pull("t", "g", None, "latest", 1, 0),)),
     "settle_leases": ("consume group", (SettleLeases("t", "g", 0, [], "ack", None, ""),)),
     "read_replay": ("read topic", (REPLAY,)),
     "grant_credits": ("consume session", (1, 1)),
     "report_buffered": ("consume session", (1, 1, memoryview(b""))),
     "report_leases": ("consume session", (1, 0, 1, memoryview(b""), memoryview(b""))),
-    "list_last_letters": ("read topic", ("t", 0, None, 1)),
+    "list_last_letters": ("read topic", (ListLastLetters("t", 0, None, 1),)),
     "history": ("describe cluster", ()),
     "report_idle": ("consume session", (1,)),
     "grant_replay_credit": ("read session", (1, 1)),
@@ -71,7 +72,6 @@ CALLS = {
     "unstable_offsets": ("describe group", ("t", "k")),
 }
 KEYWORDS = {
-    "reschedule_where": {"start_ms": 0, "end_ms": 1, "limit": 1, "due_ms": 1},
     "end_kafka_transaction": {"commit": True},
     "produce_in_transaction": {"transactional_id": "tx"},
     "commit_offsets_in_transaction": {"transactional_id": "tx", "identity": PRODUCER},
@@ -133,7 +133,8 @@ async def test_session_calls_on_a_node_that_forwards(autojump_clock, monkeypatch
             with closing(await service.login(Credentials(token))) as session:
                 session.forwards = True
                 try:
-                    result = getattr(session, name)(*CALLS[name][1], **KEYWORDS.get(name, {}))
+                    method = getattr(session, name, session.on_leader)
+                    result = method(*CALLS[name][1], **KEYWORDS.get(name, {}))
                     if isawaitable(result):
                         await result
                 except AuthError:

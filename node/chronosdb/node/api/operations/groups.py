@@ -2,14 +2,23 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
+from chronosdb.node.api.backend import Backend
 from chronosdb.node.api.base_session import BaseSession
+from chronosdb.node.api.leader_requests import LeaderRequests
 from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_group, on_topic
-from chronosdb.node.peers.fanout_messages import NO_REQUEST, ListLastLetters
+from chronosdb.node.broker.router import SCAN
+from chronosdb.node.groups import dead_letters
+from chronosdb.node.partition.partition import Partition
+from chronosdb.node.peers.fanout_messages import ListLastLetters
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.dead_letters import LetterRange
+
+requests: Final = LeaderRequests()
 
 
 def _on_dead_letters(_: object, topic: str, **_kwargs: object) -> Resource:
@@ -91,34 +100,6 @@ class GroupOperations(BaseSession):
         await self._open(topic)
         await self._backend.groups.delete(topic, group)
 
-    @operation(Action.READ, on_topic, m.ListDeadLetters)
-    async def list_dead_letters(
-        self, topic: str, partition: int, position: int, limit: int
-    ) -> m.DeadLettersPage:
-        """Return a page of the dead letters that have not been republished or purged.
-
-        The page starts at `position`, an index in the partition's delivery order.
-        """
-        request = m.ListDeadLetters(NO_REQUEST, topic, partition, position, limit)
-        return await self._on_leader(request)
-
-    @operation(Action.READ, on_topic, ListLastLetters)
-    async def list_last_letters(
-        self, topic: str, partition: int, before: int | None, limit: int
-    ) -> m.DeadLettersPage:
-        """Return the page of dead letters that ends at position `before`, or else the last one."""
-        return await self._on_leader(ListLastLetters(topic, partition, before, limit))
-
-    @operation(Action.CHANGE, on_topic, m.SettleDeadLetters, audited=True)
-    async def settle_dead_letters(
-        self, topic: str, partition: int, runs: memoryview, outcome: str
-    ) -> None:
-        """Record that dead letters have been dealt with, so that they are no longer listed.
-
-        `outcome` is "redriven" if the caller has republished them, or "purged" to discard them.
-        """
-        await self._on_leader(m.SettleDeadLetters(NO_REQUEST, topic, partition, runs, outcome))
-
     @operation(
         Action.CHANGE, _on_dead_letters, m.RetryDeadLetters, _publishing_to_source, audited=True
     )
@@ -137,3 +118,18 @@ class GroupOperations(BaseSession):
         retried. With one, call again with the result's `remaining` until that is empty.
         """
         return await self._backend.letters.retry(topic, ids, group, limit, remaining)
+
+
+@requests.declare("list_dead_letters", m.ListDeadLetters, Action.READ, SCAN)
+async def _letters(_: Backend, leader: Partition, request: m.ListDeadLetters) -> m.DeadLettersPage:
+    return await dead_letters.read_page(leader, request.position, request.limit)
+
+
+@requests.declare("list_last_letters", ListLastLetters, Action.READ, SCAN)
+async def _last(_: Backend, leader: Partition, request: ListLastLetters) -> m.DeadLettersPage:
+    return await dead_letters.read_last_page(leader, request)
+
+
+@requests.declare("settle_dead_letters", m.SettleDeadLetters, Action.CHANGE, SCAN, audited=True)
+async def _settle(backend: Backend, leader: Partition, request: m.SettleDeadLetters) -> m.Done:
+    return await backend.letters.settle(leader, request)

@@ -47,7 +47,7 @@ class ReplayOperations(BaseSession):
         """Fix a replay's bounds on the leader, and list the followers that can serve it."""
         leader = await self._partition(topic, partition)
         history = leader.history()
-        replay = m.Replay(0, 0, topic, partition, by, start, None, None, False, place, 0)
+        replay = m.Replay.without_stream(topic, partition, by, start=start, end=None, place=place)
         return m.ReplayLocated(
             0,
             first_place(history, replay, leader.id.topic_id),

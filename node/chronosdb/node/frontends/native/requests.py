@@ -12,7 +12,8 @@ from msgspec.structs import asdict, replace
 
 from chronosdb.node.api.access import ANONYMOUS, Credentials
 from chronosdb.node.api.base_session import Sink, Work
-from chronosdb.node.api.operation import OPERATIONS
+from chronosdb.node.api.operation import OPERATIONS, arguments_of
+from chronosdb.node.api.operations.leaders import LEADER_REQUESTS
 from chronosdb.node.api.service import Service, Session
 from chronosdb.node.runtime.budget import Budget
 from chronosdb.node.runtime.streams import Stream
@@ -38,7 +39,9 @@ _PIPELINED: Final[dict[type, _Operation]] = {
 }
 #: Any other request is served, in a task of its own, by the first operation that declares it.
 _DECLARED: Final[dict[type, _Operation]] = {
-    operation.schema: getattr(Session, name) for name, operation in reversed(OPERATIONS.items())
+    operation.schema: getattr(Session, name)
+    for name, operation in reversed(OPERATIONS.items())
+    if operation.schema not in LEADER_REQUESTS
 }
 
 
@@ -190,7 +193,7 @@ class Requests:
         try:
             self.session = await self._login(credentials)
         except ChronosError as error:
-            self._send(m.Failed(0, error.code, error.message, error.retryable, error.details))
+            self._send(_failed(0, error))
             self._send(m.Closing(error.message))
         else:
             self._send(self._welcome())
@@ -199,7 +202,7 @@ class Requests:
         work: Work | None = None
         if submit := _PIPELINED.get(type(message)):
             done = partial(self._respond, number, cast("m.Request[Any]", message).response)
-            work = await submit(self.session, **_arguments(message), done=done)
+            work = await submit(self.session, **arguments_of(message), done=done)
         elif not isinstance(message, m.Request):
             self.unanswered -= 1  # A response to the node's own ping.
         elif type(message) in _IMMEDIATE:
@@ -236,7 +239,10 @@ class Requests:
 
     async def _call(self, message: m.Request[Any]) -> None:
         try:
-            result = await _DECLARED[type(message)](self.session, **_arguments(message))
+            if isinstance(message, m.PartitionRequest) and type(message) in LEADER_REQUESTS:
+                result = await self.session.on_leader(message)
+            else:
+                result = await _DECLARED[type(message)](self.session, **arguments_of(message))
         except ChronosError as error:
             result = error
         if isinstance(result, m.TopicReply):
@@ -264,9 +270,3 @@ class Requests:
 
 def _failed(number: int, error: ChronosError) -> m.Failed:
     return m.Failed(number, error.code, error.message, error.retryable, error.details)
-
-
-def _arguments(message: m.Message) -> dict[str, Any]:
-    arguments = asdict(message)
-    del arguments["request"]
-    return arguments

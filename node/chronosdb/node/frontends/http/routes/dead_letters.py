@@ -13,6 +13,7 @@ from typing import Annotated, Final, TypeVar
 from msgspec import Meta
 
 from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.leaders import ListLastLetters
 from chronosdb.node.frontends.http.call import Call
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -177,7 +178,7 @@ async def _list(
 
     async def read(partition: int, position: int | None) -> Chunk[int, T]:
         if query.newest_first:
-            page = await call.session.list_last_letters(name, partition, position, rows)
+            page = await call.session.on_leader(ListLastLetters(name, partition, position, rows))
         else:
             page = await _read(call, topic, partition, position, rows)
         chunk = Chunk[int, T](deque(), page.next)
@@ -219,7 +220,9 @@ async def purge_dead_letters(call: Call, topic: Name, body: LetterSelection) -> 
     async def purge(partition: int, letters: list[Letter]) -> int:
         runs = array("q", (letter.position + end for letter in letters for end in (0, 1)))
         name = dead_letter_topic(topic)
-        await call.session.settle_dead_letters(name, partition, memoryview(bytes(runs)), "purged")
+        await call.session.on_leader(
+            m.SettleDeadLetters(0, name, partition, memoryview(bytes(runs)), "purged")
+        )
         return 0
 
     return await _change(call, topic, body, purge)
@@ -280,7 +283,7 @@ async def _read(
     call: Call, topic: str, partition: int, position: int | None, limit: int
 ) -> m.DeadLettersPage:
     name = dead_letter_topic(topic)
-    return await call.session.list_dead_letters(name, partition, position or 0, limit)
+    return await call.session.on_leader(m.ListDeadLetters(0, name, partition, position or 0, limit))
 
 
 def _converted(letter: Letter, partition: int, max_payload: int) -> DeadLetter:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 from chronosdb.node.api.access import Action, Kind, Permission, Resource
 from chronosdb.node.frontends.http.call import Call, each
@@ -97,9 +97,12 @@ async def cancel_event(
     call: Call, topic: Name, message_id: MessageId, query: Cancellation
 ) -> Changed:
     """Cancel a pending event, or withdraw a `queued` one. The status is 409 if it is too late."""
-    session = call.session
-    withdraw = session.withdraw_retries if query.retries else session.withdraw
-    cancel = withdraw if query.queued or query.retries else session.cancel
+    kind = m.WithdrawRetries if query.retries else m.Withdraw
+
+    async def withdraw(*event: Any, **options: Any) -> Outcome:
+        return cast("Outcome", (await call.session.on_leader(kind(0, *event, **options))).outcome)
+
+    cancel = withdraw if query.queued or query.retries else call.session.cancel
     outcome = await _change(call, topic, message_id, query.raw_key(), cancel)
     if outcome == "already_fired":
         too_late = "been started" if query.queued or query.retries else "fired"

@@ -5,23 +5,15 @@ Every partition is asked, even for one key; see `chronosdb.wire.routing`.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
-from collections.abc import Awaitable, Callable
+from collections import deque
 from functools import partial
 from typing import Any, Final
 
 import trio
 from msgspec.structs import asdict
 
-from chronosdb.client.restoring import (
-    CancelPeriod,
-    Overdue,
-    add_page,
-    check_cancel_id,
-    check_no_overdue,
-)
-from chronosdb.client.results import RestoreResult
 from chronosdb.node.api.access import Action
+from chronosdb.node.api.operations.leaders import RescheduleWhere
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -44,8 +36,9 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.node.frontends.http.paging import Chunk, Listing, Row, search_share, share
 from chronosdb.node.frontends.http.routes.events import new_due_ms
-from chronosdb.wire import EventBatch, limits
+from chronosdb.wire import EventBatch, bulk, limits
 from chronosdb.wire import messages as m
+from chronosdb.wire.bulk import CancelPeriod, Overdue, PendingFilter, check_cancel_id
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.messages.pending import Place
 from chronosdb.wire.messages.replay import ReplayPlace
@@ -152,12 +145,12 @@ class Count(Output):
 async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage:
     """List the pending events due in [start, end), in order of due time."""
     partitions = await call.partitions(Action.READ, topic)
-    where = _where(call, query)
+    criteria = _filter(call, topic, query).criteria
     rows, nbytes = search_share(partitions) if query.contains else share(query.limit, partitions)
 
     async def read(partition: int, after: Place | None) -> Chunk[Place, Event]:
-        page = await call.session.list_pending(
-            topic, partition, **where, after=after, limit=rows, page_bytes=nbytes
+        page = await call.session.on_leader(
+            m.ListPending(0, topic, partition, *criteria, after, limit=rows, page_bytes=nbytes)
         )
         chunk = Chunk[Place, Event](deque(), page.next)
         if not page.batch:
@@ -181,7 +174,11 @@ async def list_events(call: Call, topic: Name, query: PendingQuery) -> EventPage
 async def count_events(call: Call, topic: Name, query: TimeRange) -> Count:
     """Count the pending events due in [start, end)."""
     partitions = await call.partitions(Action.READ, topic)
-    count = partial(call.session.count_pending, topic, **_where(call, query))
+    criteria = _filter(call, topic, query).criteria
+
+    async def count(partition: int) -> int:
+        return (await call.session.on_leader(m.CountPending(0, topic, partition, *criteria))).count
+
     return Count(sum(await each(partitions, lambda partition: call.retry(count, partition))))
 
 
@@ -203,28 +200,22 @@ async def _cancel(
     cancel_id: str | None = None,
 ) -> Cancelled:
     cancel_id = call.random.randbytes(16).hex() if cancel_id is None else check_cancel_id(cancel_id)
-    partitions, result = await call.partitions(Action.CHANGE, topic), Cancelled()
-    period, began_s = CancelPeriod(), trio.current_time()
-    options = _where(call, body) | {"limit": limits.MAX_PAGE_ROWS, "dry_run": body.dry_run}
-    options["cancel_id"] = cancel_id
-
-    async def cancel(partition: int, after: Place | None) -> Place | None:
-        done = await call.session.cancel_where(topic, partition, **options, after=after)
-        result.count += done.count
-        period.include(done, began_s, cancel_id)
-        return done.next
-
-    async def withdraw(partition: int, after: WithdrawPlace | None) -> WithdrawPlace | None:
-        method = call.session.withdraw_retries_where if retries else call.session.withdraw_where
-        done = await method(topic, partition, **options, after=after)
-        result.count += done.count
-        period.include(done, began_s, cancel_id)
-        return done.next
-
-    if queued or retries:
-        result.stop_at(await _WITHDRAWING.walk(call, partitions, withdraw, body.cursor))
-    else:
-        result.stop_at(await _LISTING.walk(call, partitions, cancel, body.cursor))
+    partitions = await call.partitions(Action.CHANGE, topic)
+    listing: Listing[Any] = _WITHDRAWING if queued or retries else _LISTING
+    period = CancelPeriod()
+    count, cursor = await bulk.cancel(
+        call.session.on_leader,
+        partial(listing.walk, call, partitions, cursor=body.cursor),
+        _filter(call, topic, body),
+        queued=queued,
+        retries=retries,
+        dry_run=body.dry_run,
+        cancel_id=cancel_id,
+        period=period,
+        now_s=trio.current_time,
+    )
+    result = Cancelled(count)
+    result.stop_at(cursor)
     if not body.dry_run and period.until_ms:
         result.since, result.until = period.since_ms, period.until_ms
         result.cancel_id = period.cancel_id
@@ -237,45 +228,21 @@ async def restore_events(call: Call, topic: Name, body: Restoration) -> Restored
 
     They keep their ids, keys, content, due times and expiry. It is safe to repeat.
     """
-    partitions, now_ms = await call.partitions(Action.CHANGE, topic), call.now_ms()
-    method: Callable[..., Awaitable[m.Restored]] = call.session.restore_cancelled
-    if body.cancel_id is not None:
-        method = partial(call.session.undo_cancel, cancel_id=check_cancel_id(body.cancel_id))
-    since_ms = time_ms("since", body.since, now_ms, bound=True)
-    until_ms = time_ms("until", body.until, now_ms, bound=True)
-    where = _where(call, body) | {
-        "since_ms": limits.MIN_TIME_MS if since_ms is None else since_ms,
-        "until_ms": limits.MAX_TIME_MS + 1 if until_ms is None else until_ms,
-    }
-
-    async def run(**options: Any) -> tuple[RestoreResult, str | None]:
-        result, tokens = (
-            RestoreResult(),
-            defaultdict[int, bytes](partial(call.random.randbytes, 16)),
-        )
-
-        async def restore(partition: int, after: ReplayPlace | None) -> ReplayPlace | None:
-            nonlocal result
-            page = await method(
-                topic, partition, **where, **options, after=after, token=tokens[partition]
-            )
-            result = add_page(result, page)
-            del tokens[partition]  # Only a retry of this page may have the same one.
-            return page.next
-
-        cursor = await _RESTORING.walk(call, partitions, restore, body.cursor)
-        return result, cursor
-
-    if body.overdue is None and not body.dry_run:
-        counted, cursor = await run(overdue=False, dry_run=True)
-        check_no_overdue(counted)
-        if cursor is not None:
-            raise InvalidArgument(
-                "nothing was restored: there are too many events to look for overdue ones first, so"
-                ' set overdue to "deliver" or "skip"'
-            )
-    with_overdue = body.overdue == "deliver" or (body.overdue is None and not body.dry_run)
-    result, cursor = await run(overdue=with_overdue, dry_run=body.dry_run)
+    partitions = await call.partitions(Action.CHANGE, topic)
+    now_ms = call.now_ms()
+    result, cursor = await bulk.restore(
+        call.session.on_leader,
+        partial(_RESTORING.walk, call, partitions, cursor=body.cursor),
+        kind=bulk.restore_request(
+            "" if body.cancel_id is None else check_cancel_id(body.cancel_id)
+        ),
+        since_ms=time_ms("since", body.since, now_ms, bound=True),
+        until_ms=time_ms("until", body.until, now_ms, bound=True),
+        selection=_filter(call, topic, body),
+        overdue=body.overdue,
+        dry_run=body.dry_run,
+        new_token=partial(call.random.randbytes, 16),
+    )
     left = asdict(result)
     count, searched_from = left.pop("restored"), left.pop("searched_from")
     restored = Restored(count, sum(left.values()), left_alone=left, searched_from=searched_from)
@@ -294,12 +261,13 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     if body.dry_run:
         found = await _cancel(call, topic, body)
         return Moved(found.count, more=found.more, next=found.next, schedule_ts=target)
-    partitions, result = await call.partitions(Action.CHANGE, topic), Moved(schedule_ts=target)
+    partitions = await call.partitions(Action.CHANGE, topic)
+    result = Moved(schedule_ts=target)
 
     async def move(partition: int, after: Place | None) -> Place | None:
         # Step over the target time, where the moved events would be found again.
         is_before = after is None or after[0] < target
-        done = await call.session.reschedule_where(
+        request = RescheduleWhere(
             topic,
             partition,
             start_ms=start if is_before else max(start, target + 1),
@@ -309,6 +277,7 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
             limit=_MOVES_PER_PAGE,
             due_ms=target,
         )
+        done = await call.session.on_leader(request)
         result.count += done.count
         result.skipped += done.skipped
         return done.next or ((target, 0) if is_before else None)
@@ -317,6 +286,5 @@ async def reschedule_events(call: Call, topic: Name, body: Move) -> Moved:
     return result
 
 
-def _where(call: Call, selection: TimeRange) -> dict[str, Any]:
-    start_ms, end_ms = selection.bounds(call.now_ms())
-    return {"start_ms": start_ms, "end_ms": end_ms, "key": selection.raw_key()}
+def _filter(call: Call, topic: str, selection: TimeRange) -> PendingFilter:
+    return PendingFilter(topic, *selection.bounds(call.now_ms()), selection.raw_key())

@@ -93,7 +93,9 @@ async def replay(call: Call, topic: Name, query: ReplayQuery) -> ReplayedPage:
 
     async def read(index: int, place: m.ReplayPlace | None) -> Chunk[m.ReplayPlace, ReplayedEvent]:
         # The key is filtered here, so that the cursor also advances past other keys.
-        request = m.Replay(0, 0, topic, index, query.by, start, end, None, False, place, credit)
+        request = m.Replay.without_stream(
+            topic, index, query.by, start=start, end=end, place=place, credit=credit
+        )
         if query.newest_first:
             page = await _read_last(call, request, rows)
         else:

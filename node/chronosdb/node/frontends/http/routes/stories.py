@@ -99,7 +99,7 @@ async def get_story(call: Call, topic: Name, query: TargetLookup) -> Story:
     """Get an event with its outcome and its failed attempts in each group."""
     partition, count, _ = await find_one(call, topic, query.message_id, query.raw_key())
     raw_id = check_message_id(query.message_id)
-    story = await call.retry(call.session.get_story, topic, partition, raw_id, partitions=count)
+    story = await call.retry(call.session.on_leader, m.GetStory(0, topic, partition, raw_id, count))
     return Story(
         **reply_fields(topic, query.message_id, partition, story.event, query.max_payload),
         position=story.position,
@@ -118,8 +118,8 @@ async def list_group_events(
     rows = min(share(query.limit, partitions)[0], MAX_GROUP_EVENTS)
 
     async def read(partition: int, position: int | None) -> Chunk[int, GroupEvent]:
-        page = await call.session.list_group_events(
-            topic, partition, group, state=query.state, position=position or 0, limit=rows
+        page = await call.session.on_leader(
+            m.ListGroupEvents(0, topic, partition, group, query.state, position or 0, rows)
         )
         chunk = Chunk[int, GroupEvent](deque(), page.next)
         if not page.batch:
@@ -150,8 +150,8 @@ async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) 
     ids = None if body.ids is None else [check_message_id(str(one)) for one in body.ids]
 
     async def step(partition: int, position: int | None) -> int | None:
-        done = await call.session.retry_now(
-            topic, partition, group, ids=ids, position=position or 0
+        done = await call.session.on_leader(
+            m.RetryNow(0, topic, partition, group, ids, position or 0)
         )
         result.count += done.count
         return done.next

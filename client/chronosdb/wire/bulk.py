@@ -1,0 +1,208 @@
+"""Bulk cancels and restores, as the client and the HTTP API perform them.
+
+Each supplies its own way to send a request, and to walk over the partitions.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any, Final, Literal, TypeAlias, get_args
+
+import msgspec
+from msgspec.structs import asdict
+
+from chronosdb.wire import messages as m
+from chronosdb.wire.errors import Conflict, InvalidArgument
+from chronosdb.wire.limits import MAX_PAGE_ROWS, MAX_TIME_MS, MIN_TIME_MS
+
+Overdue: TypeAlias = Literal["deliver", "skip"]
+OVERDUE_CHOICES: Final[tuple[Overdue, ...]] = get_args(Overdue)
+
+
+#: Returns the response of a partition's leader.
+Send: TypeAlias = Callable[[m.PartitionRequest[Any]], Awaitable[Any]]
+#: Handles the page of a partition after a place; returns the next place, or None at the end.
+Step: TypeAlias = Callable[[int, Any], Awaitable[Any]]
+#: Takes every step, and may repeat one that fails. Returns a cursor if it stops early.
+Walk: TypeAlias = Callable[[Step], Awaitable[str | None]]
+
+
+@dataclass(frozen=True, slots=True)
+class PendingFilter:
+    """A filter for pending events due in [start_ms, end_ms), optionally with one key."""
+
+    topic: str
+    start_ms: int
+    end_ms: int
+    key: bytes | None
+
+    @property
+    def criteria(self) -> tuple[int, int, bytes | None]:
+        """The fields that select events in a request."""
+        return self.start_ms, self.end_ms, self.key
+
+
+class RestoreResult(msgspec.Struct, frozen=True):
+    """How many cancelled events are pending again, and how many were left alone for each reason."""
+
+    restored: int = 0
+    #: Their due time has passed.
+    overdue: int = 0
+    #: Cancelled by `replace=True`, or occurrences of a schedule that was changed or paused since.
+    replaced: int = 0
+    #: A later event has the id. That includes the events that an earlier call has restored.
+    id_in_use: int = 0
+    erased: int = 0
+    expired: int = 0
+    #: Cancelled before the topic's dedup window.
+    forgotten: int = 0
+    #: If retention has deleted the start of the period, the time at which the log begins (epoch ms).
+    searched_from: int | None = None
+    #: Cancelled once more after the bulk cancel that is being undone by its id.
+    cancelled_again: int = 0
+
+
+@dataclass(slots=True)
+class CancelPeriod:
+    """The period, by the clocks of the partitions' logs, in which a bulk cancel took effect.
+
+    It is empty until a cancel has filled it in, so that restoring it then restores nothing.
+    """
+
+    since_ms: int = 0
+    until_ms: int = 0
+    #: Undoes exactly that cancel, whereas the period may hold others. None below feature level 4.
+    cancel_id: str | None = field(default=None, compare=False)
+
+    def include(
+        self, reply: m.CancelledWhere | m.WithdrawnWhere, elapsed_s: float, cancel_id: str
+    ) -> None:
+        """Add a request that was first sent `elapsed_s` ago; a response may have been lost."""
+        if reply.now_ms is not None:
+            has_all = reply.has_id and (self.cancel_id is not None or not self.until_ms)
+            self.cancel_id = cancel_id if has_all else None
+            since_ms = reply.now_ms - int(elapsed_s * 1000) - 1
+            self.since_ms = min(since_ms, self.since_ms or since_ms)
+            self.until_ms = max(reply.now_ms + 1, self.until_ms)
+
+
+def check_cancel_id(cancel_id: object) -> str:
+    """Return the id of a bulk cancel. Raises InvalidArgument for anything else."""
+    if not isinstance(cancel_id, str) or not re.fullmatch("[0-9a-f]{32}", cancel_id):
+        raise InvalidArgument(
+            f"a cancel id is the 32 hexadecimal digits that a bulk cancel returned, not {cancel_id!r:.50}."
+            " Below feature level 4 it returns none: restore by its period then"
+        )
+    return cancel_id
+
+
+def restore_request(cancel_id: str | None) -> Callable[..., m.RestoreCancelled]:
+    """Return the constructor of a restore's requests.
+
+    None, the id of a cancel that has none, is an error: it must not restore everything.
+    """
+    if cancel_id == "":
+        return m.RestoreCancelled
+    return partial(m.UndoCancel, cancel_id=check_cancel_id(cancel_id))
+
+
+def _add_page(result: RestoreResult, page: m.Restored) -> RestoreResult:
+    """Return `result` with the outcome of one more page."""
+    counts = {name: getattr(result, name) + n for name, n in asdict(page.counts).items()}
+    starts = result.searched_from, page.searched_from_ms
+    return RestoreResult(**counts, searched_from=max(filter(None, starts), default=None))
+
+
+def _check_no_overdue(counted: RestoreResult) -> None:
+    """Raise Conflict if a dry run has found overdue events."""
+    if counted.overdue:
+        raise Conflict(
+            f"nothing was restored, because {counted.overdue} of the"
+            f" {counted.overdue + counted.restored} events are overdue by now: set overdue to"
+            ' "deliver" to have them delivered at once, or to "skip" to leave them cancelled',
+            details={"overdue": counted.overdue, "restorable": counted.restored},
+        )
+
+
+async def cancel(
+    send: Send,
+    walk: Walk,
+    selection: PendingFilter,
+    *,
+    queued: bool,
+    retries: bool,
+    dry_run: bool,
+    cancel_id: str,
+    period: CancelPeriod,
+    now_s: Callable[[], float],
+) -> tuple[int, str | None]:
+    """Cancel the selected events, and fill in `period`. Return their number and the walk's cursor."""
+    kind = m.WithdrawRetriesWhere if retries else m.WithdrawWhere if queued else m.CancelWhere
+    first_sent_s: dict[int, float] = {}
+    total = 0
+
+    async def step(partition: int, after: Any) -> Any:
+        nonlocal total
+        first_sent_s.setdefault(partition, now_s())
+        where = selection.topic, partition, *selection.criteria
+        page = await send(kind(0, *where, after, MAX_PAGE_ROWS, dry_run, cancel_id))
+        total += page.count
+        period.include(page, now_s() - first_sent_s.pop(partition), cancel_id)
+        return page.next
+
+    cursor = await walk(step)
+    return total, cursor
+
+
+async def restore(
+    send: Send,
+    walk: Walk,
+    selection: PendingFilter,
+    *,
+    kind: Callable[..., m.RestoreCancelled],
+    since_ms: int | None,
+    until_ms: int | None,
+    overdue: Overdue | None,
+    dry_run: bool,
+    new_token: Callable[[], bytes],
+) -> tuple[RestoreResult, str | None]:
+    """Restore the selected events that were cancelled in a period; see `restore_request` for `kind`.
+
+    Return the outcome and the walk's cursor.
+    """
+    since_ms = MIN_TIME_MS if since_ms is None else since_ms
+    until_ms = MAX_TIME_MS + 1 if until_ms is None else until_ms
+
+    async def run(*, with_overdue: bool, dry_run: bool) -> tuple[RestoreResult, str | None]:
+        fields = since_ms, until_ms, *selection.criteria, with_overdue, dry_run
+        tokens = defaultdict[int, bytes](new_token)
+        result = RestoreResult()
+
+        async def step(partition: int, after: m.ReplayPlace | None) -> Any:
+            nonlocal result
+            page = await send(
+                kind(0, selection.topic, partition, *fields, after, tokens[partition])
+            )
+            result = _add_page(result, page)
+            del tokens[partition]  # Only a retry of this page may have the same one.
+            return page.next
+
+        cursor = await walk(step)
+        return result, cursor
+
+    if dry_run:
+        return await run(with_overdue=overdue == "deliver", dry_run=True)
+    if overdue is None:
+        counted, cursor = await run(with_overdue=False, dry_run=True)
+        _check_no_overdue(counted)
+        if cursor is not None:
+            raise InvalidArgument(
+                "nothing was restored: there are too many events to look for overdue ones first, so"
+                ' set overdue to "deliver" or "skip"'
+            )
+    # Without a choice, an event that has fallen due since that check is only moments late.
+    return await run(with_overdue=overdue != "skip", dry_run=False)
