@@ -199,7 +199,7 @@ class PartitionScript:
         partition = plan.serve(plan.open_replica(None))
         log = partition.history().log
         self._note_committed(log)
-        partition.committer.listeners.append(lambda: self._note_committed(log))
+        partition._committer.listeners.append(lambda: self._note_committed(log))
         return loop, partition
 
     def _note_committed(self, log: Log) -> None:
@@ -255,29 +255,29 @@ class PartitionScript:
         name = self._rng.choice(GROUPS)
         if self._rng.random() < 0.5:
             partition.end_group(name, lambda _: None)
-        elif name in partition.state.groups:
+        elif name in partition.groups:
             partition.reset_group(name, self._position(partition), lambda _: None)
 
     def settle(self, partition: Partition) -> None:
         """Ack a random range of fired events in each group."""
-        for name, group in partition.state.groups.items():
+        for name, group in partition.groups.items():
             start = group.cursor.low if self._rng.random() < 0.7 else self._position(partition)
-            stop = min(start + self._rng.randint(1, 9), partition.committer.end_position)
+            stop = min(start + self._rng.randint(1, 9), partition.end_position)
             if start < stop:
                 proposal = SettleProposal(name, group, SettleReason.ACKED)
                 proposal.add([(start, stop)], lambda _: None)
-                partition.committer.submit(proposal)
+                partition.submit(proposal)
 
     def retry(self, partition: Partition) -> None:
         """Schedule a retry of a random position in each group."""
-        for name, group in partition.state.groups.items():
+        for name, group in partition.groups.items():
             position = self._position(partition)
-            if position >= group.cursor.low and position < partition.committer.end_position:
+            if position >= group.cursor.low and position < partition.end_position:
                 row = RetryRow(position, self._rng.randint(2, 9), START_MS + 10_000, 1)
-                partition.committer.submit(proposals.retry(name, group, [row], lambda _: None))
+                partition.submit(proposals.retry(name, group, [row], lambda _: None))
 
     def _position(self, partition: Partition) -> int:
-        return self._rng.randint(partition.state.first_position, partition.committer.end_position)
+        return self._rng.randint(partition.first_position, partition.end_position)
 
     # Checks.
 

@@ -72,7 +72,7 @@ class Feeder(Actor):
     async def _is_done(self, db: Client) -> bool:
         with suppress(ChronosError):
             return len(await pipeline.finished(db)) >= self._started and not any(
-                partition.state.outbox.backlog
+                partition.outbox.backlog
                 for one in self.world.computers
                 if one.node is not None and one.node.mode is not None
                 for partition in one.node.mode.partition_manager.open_partitions()

@@ -62,6 +62,6 @@ class SlowNode:
             return
         self._world.trace.fault("I26 checked")
         for partition in slow.node.mode.partition_manager.open_partitions():
-            phase, seconds = partition.committer.activity()
+            phase, seconds = partition.commit_activity()
             if phase in {DECIDING, READING} and seconds > _STUCK_S:
                 self._world.violation(f"I26: {partition.id} has been {phase} for {seconds:.0f} s")

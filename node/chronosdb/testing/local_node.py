@@ -221,8 +221,8 @@ class LocalNode:
     def _keep_leases(self, when_ms: int) -> None:
         """Let the present leases last beyond `when_ms`, because handlers work in real time."""
         for partition in self._machine.partitions():
-            for name in partition.state.groups:
-                if (queue := partition.dispatcher.queue(name)) is not None:
+            for name in partition.groups:
+                if (queue := partition.queue(name)) is not None:
                     until_ms = when_ms + queue.policy.ack_timeout_ms
                     for start, stop, lease in queue.next_leases(0, sys.maxsize):
                         queue.extend(start, stop, lease.member, lease.attempt, until_ms)
@@ -230,7 +230,7 @@ class LocalNode:
     def _unfinished(self, topic: str) -> str:
         """Say why `topic` does not count as handled; "" if it does."""
         partitions = [one for one in self._machine.partitions() if one.id.topic == topic]
-        groups = [(one, name) for one in partitions for name in one.state.groups]
+        groups = [(one, name) for one in partitions for name in one.groups]
         busy = (
             f"has due events for group {name!r}" for one, name in groups if _has_work(one, name)
         )
@@ -238,7 +238,6 @@ class LocalNode:
 
 
 def _has_work(partition: Partition, group: str) -> bool:
-    dispatcher = partition.dispatcher
-    if (queue := dispatcher.queue(group)) is None:
-        return partition.state.groups[group].cursor.low < partition.committer.end_position
-    return bool(queue.leased or queue.dead_letters) or dispatcher.has_work(group)
+    if (queue := partition.queue(group)) is None:
+        return partition.groups[group].cursor.low < partition.end_position
+    return bool(queue.leased or queue.dead_letters) or partition.has_work(group)

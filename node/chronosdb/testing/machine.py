@@ -174,7 +174,7 @@ class Machine:
         """Wait until all tasks are blocked, with the acks that nobody awaits committed."""
         await wait_all_tasks_blocked()
         for partition in self.partitions():
-            partition.committer.hurry()
+            partition.hurry_acks()
         await wait_all_tasks_blocked()
 
     @property

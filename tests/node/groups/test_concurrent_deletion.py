@@ -57,7 +57,7 @@ async def test_a_new_leader_survives_topic_deletion_while_opening_a_group(clock:
         def begins(node: Node, before: object, partition: Partition) -> None:
             assert callable(before)
             before(partition)
-            partition.committer.pause(True)
+            partition.pause_writes(True)
             led.append((node, partition))
 
         for node in nodes.running:
@@ -73,7 +73,7 @@ async def test_a_new_leader_survives_topic_deletion_while_opening_a_group(clock:
             followed.append(node.mode.metadata._changed)
             node.mode.metadata._changed = trio.Event()
         await new_leader.mode.metadata.submit(DeleteTopic("t", info.id))
-        partition.committer.pause(False)
+        partition.pause_writes(False)
         await trio.sleep(0.1)
         for changed in followed:
             changed.set()

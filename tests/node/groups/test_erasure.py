@@ -444,7 +444,7 @@ async def test_before_an_upgrade_is_finalized_only_older_records_are_written(aut
             await db.erase("t", key="gone")
             await finished(db)
         assert not holders(node)
-        logs = [one.state.index.log for one in node.node.mode.partition_manager.open_partitions()]
+        logs = [one.history().log for one in node.node.mode.partition_manager.open_partitions()]
         parts = [part for log in logs for part in records.flatten(log.scan())]
         found = [records.read_erasure(part) for part in parts if part.kind == records.Kind.ERASE]
         assert [(len(one.failures), one.waiting) for one in found] == [(1, False), (0, False)]

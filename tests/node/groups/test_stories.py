@@ -150,7 +150,7 @@ async def test_a_checkpoint_of_an_earlier_version_claims_no_ack(autojump_clock, 
             await (await anext(events)).dead_letter()
             await trio.sleep(1)
         for partition in node.node.mode.partition_manager.open_partitions():
-            monkeypatch.setattr(partition.state.outcomes, "known_from", None)
+            monkeypatch.setattr(partition.outcomes, "known_from", None)
         await node.stop()
         await node.start()
         async with node.library() as db, consume(db) as events:

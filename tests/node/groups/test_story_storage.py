@@ -24,7 +24,7 @@ async def test_an_acked_event_leaves_no_record_or_row_of_its_own(autojump_clock)
     async with topic_broker(autojump_clock) as (node, _), node.library() as db:
         await queue_up(db)
         assert await drained(db) == "abc"
-        assert leader(node).state.outcomes.marks(0, 3) == []
+        assert leader(node).outcomes.marks(0, 3) == []
     kinds = {record.kind for record in open_log(node.disk).scan()}
     assert kinds == {Kind.EPOCH, Kind.GROUP, Kind.ROSTER, Kind.PUBLISH, Kind.FIRE, Kind.SETTLE}
 
@@ -49,7 +49,7 @@ async def test_outcomes_last_as_long_as_their_events(clock):
             for name in ("g", "other"):
                 await db.delete_group("t", name)
         await days(node, raw, 7)
-        outcomes = leader(node).state.outcomes
+        outcomes = leader(node).outcomes
         assert (len(outcomes.withdrawn), list(outcomes._store.scan(b"row:"))) == (0, [])
 
 

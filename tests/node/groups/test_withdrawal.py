@@ -101,7 +101,7 @@ async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(autoj
         change = leader.change
 
         def pause_after(message_id, due_ms, done, **_key):
-            change(message_id, due_ms, lambda result: (leader.committer.pause(True), done(result)))
+            change(message_id, due_ms, lambda result: (leader.pause_writes(True), done(result)))
 
         leader.change = pause_after
         async with trio.open_nursery() as nursery:
@@ -109,7 +109,7 @@ async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(autoj
             await trio.sleep(0.1)
             async with consume(db) as events:
                 await trio.sleep(0.1)
-                leader.committer.pause(False)
+                leader.pause_writes(False)
                 assert await drain(events) == "ac"
 
 

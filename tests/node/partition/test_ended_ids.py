@@ -131,11 +131,11 @@ async def test_a_copy_of_a_cancelled_event_outlives_its_cancel_record_as_cancell
         await restart_and_wait(node, client, how)
         [partition] = node.node.mode.partition_manager.open_partitions()
         assert first_offset(node) > 3
-        assert partition.state.carried.find(0) is not None
-        assert 0 in partition.state.timers.cancelled
+        assert partition._state.carried.find(0) is not None
+        assert 0 in partition.timers.cancelled
         await days(node, client, 3, per_day=1)
-        assert partition.state.carried.find(0) is None
-        assert 0 not in partition.state.timers.cancelled
+        assert partition._state.carried.find(0) is None
+        assert 0 not in partition.timers.cancelled
 
 
 async def test_a_new_leader_knows_the_ended_event(clock):

@@ -17,7 +17,7 @@ ORDERS = ["offset", "published", "fired", "scheduled"]
 
 
 def state(node):
-    return node.node.mode.partition_manager.open_partitions()[0].state
+    return node.node.mode.partition_manager.open_partitions()[0]._state
 
 
 def rows(node):

@@ -19,7 +19,7 @@ def no_earlier_check(monkeypatch):
 async def test_the_neighbours_of_an_oversized_request_are_stored_in_order(clock):
     async with topic_broker(clock, segment_bytes=SEGMENT_BYTES) as (node, client):
         await client.subscribe()
-        committer = node.node.mode.partition_manager.open_partitions()[0].committer
+        committer = node.node.mode.partition_manager.open_partitions()[0]._committer
         committer.pause(True)
         await client.publish_later(event("a"))
         huge = await client.publish_later(HUGE)
@@ -35,7 +35,7 @@ async def test_a_timer_that_was_due_with_an_oversized_request_fires(clock):
     async with topic_broker(clock, segment_bytes=SEGMENT_BYTES) as (node, client):
         await client.subscribe()
         await client.publish(event("timer", node.now_ms + 10))
-        committer = node.node.mode.partition_manager.open_partitions()[0].committer
+        committer = node.node.mode.partition_manager.open_partitions()[0]._committer
         committer.pause(True)
         await client.publish_later(HUGE)
         await node.wait(20)

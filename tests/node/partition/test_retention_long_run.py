@@ -29,11 +29,11 @@ async def test_a_stalled_partition_does_not_block_retention_of_others(clock):
         assert node.node is not None
         assert node.node.mode is not None
         waiting, _ = node.node.mode.partition_manager.open_partitions()
-        waiting.committer.pause(paused=True)
+        waiting.pause_writes(paused=True)
         await node.advance(4 * DAY_MS)
         await node.wait(HOUR_MS)
         assert (segments(node, 0), segments(node, 1)) == (3, 1)
-        waiting.committer.pause(paused=False)
+        waiting.pause_writes(paused=False)
         await node.wait(1000)
         assert segments(node, 0) == 1
 

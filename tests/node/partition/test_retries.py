@@ -228,7 +228,7 @@ async def crash_between_copy_and_settle(node: Broker, client: RawClient) -> None
     node.threads.delay_s = lambda: 0.001
     [_, letters] = node.node.mode.partition_manager.open_partitions()
     await client.nack(got, reason="first reason")
-    while not letters.committer.end_offset:
+    while not letters.end_offset:
         await node.advance(1)
     await node.crash()
     node.threads.delay_s = float

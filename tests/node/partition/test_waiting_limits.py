@@ -47,7 +47,7 @@ async def stall_target(node, client):
     await reader.subscribe(topic="t.dlq")
     await reader.get("none", topic="t.dlq")
     await node.wait(100)
-    committer = BROKERS[-1].partition("t.dlq", 0).committer
+    committer = BROKERS[-1].partition("t.dlq", 0)._committer
     committer.pause(True)
     return committer, reader
 

@@ -328,7 +328,7 @@ class Chaos:
 
     def _compare_views(self, leader: Partition) -> None:
         """Assert that every follower's state matches the leader's."""
-        wanted = leader.state.timers.pending.to_bytes()
+        wanted = leader.timers.pending.to_bytes()
         for host in self.w.running:
             assert host.life is not None
             replica = host.life.replica_manager._replicas[FIRST.topic_id, FIRST.partition]
@@ -338,7 +338,7 @@ class Chaos:
             start_lsn = max(replica._open.log.start_lsn, leader._log.start_lsn)
             epoch_starts = [
                 [entry for entry in one.epochs.epoch_starts if entry.lsn > start_lsn]
-                for one in (state, leader.state)
+                for one in (state, leader._state)
             ]
             assert epoch_starts[0] == epoch_starts[1], host.name
 

@@ -207,7 +207,7 @@ SMALL: Final[dict[str, Any]] = {
 async def _fill(w: World, count: int) -> None:
     leader = await w.leader()
     for n in range(count):
-        placed = await publish(leader, f"{leader.state.epoch}-{n}", payload=bytes(200))
+        placed = await publish(leader, f"{leader._state.epoch}-{n}", payload=bytes(200))
         assert isinstance(placed, Placement)
         await trio.sleep(0.1)
         if n % 10 == 9:
@@ -231,7 +231,7 @@ async def test_followers_apply_the_leaders_retention_and_keep_pending_events(
         assert await w.elect() == "b"
         leader = await w.leader()
         assert leader.find(b"far") is not None
-        assert len(leader.state.timers.pending) == 1
+        assert len(leader.timers.pending) == 1
 
 
 async def test_a_replica_behind_the_leaders_log_start_is_reset(autojump_clock: MockClock) -> None:
@@ -260,7 +260,7 @@ async def test_a_replica_behind_the_leaders_log_start_is_reset(autojump_clock: M
         assert await w.elect() == "b"
         leader = await w.leader()
         assert leader.find(b"far") is not None
-        assert list(leader.state.groups) == ["late"]
+        assert list(leader.groups) == ["late"]
 
 
 @pytest.mark.parametrize("diverged", [False, True])

@@ -27,18 +27,18 @@ async def test_a_leader_without_a_lease_commits_but_does_not_serve(
         assert w["a"].life is not None
         w["a"].life.lease.set(held=False)
         assert w["a"].replica_manager.leading(FIRST) is None
-        assert not leader.dispatcher.may_send()
+        assert not leader.may_send()
         assert await publish(leader, "under way") == Placement(0)
         w["a"].life.lease.set(held=True)
         assert w["a"].replica_manager.leading(FIRST) is leader
-        assert leader.dispatcher.may_send()
+        assert leader.may_send()
 
 
 async def test_a_leader_without_a_lease_does_not_busy_loop(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b") as w:
         leader = await w.leader()
         looked = 0
-        may_send = leader.dispatcher.may_send
+        may_send = leader._dispatcher.may_send
 
         def counted() -> bool:
             nonlocal looked
@@ -46,13 +46,13 @@ async def test_a_leader_without_a_lease_does_not_busy_loop(autojump_clock: MockC
             assert looked < 100, "busy"
             return may_send()
 
-        leader.dispatcher.may_send = counted
+        leader.send_only_while(counted)
         await await_callback(partial(leader.create_group, "g", "earliest"))
-        leader.dispatcher.open_group("g", RetryPolicy(ack_timeout_ms=5000))
+        leader.open_group("g", RetryPolicy(ack_timeout_ms=5000))
         request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)
         sent: list[object] = []
         member = Subscription(1, request, "test", sent.append, lambda: True)
-        leader.dispatcher.set_members("g", Pool([member]), joined=True)
+        leader.set_members("g", Pool([member]), joined=True)
         await publish(leader, "one")
         await trio.sleep(1)
         assert w["a"].life is not None

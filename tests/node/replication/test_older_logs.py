@@ -66,8 +66,8 @@ async def _lead_with_a_longer_log(w: World) -> Partition:
 
 def _join(partition: Partition) -> _Member:
     member = _Member()
-    partition.dispatcher.open_group("g", RetryPolicy())
-    partition.dispatcher.set_members("g", Pool([member]), joined=True)
+    partition.open_group("g", RetryPolicy())
+    partition.set_members("g", Pool([member]), joined=True)
     return member
 
 
@@ -86,11 +86,11 @@ async def test_a_group_skips_events_that_the_new_leader_has_deleted(
         member = _join(third)
         await trio.sleep(1)
         w.check()
-        first = third.state.first_position
+        first = third.first_position
         assert 0 < first < 40
         assert member.positions == list(range(first, 40))
         if not full:
-            assert third.state.groups["g"].cursor.low == first
+            assert third.groups["g"].cursor.low == first
 
 
 async def test_corruption_below_the_leaders_log_start_needs_no_repair(
@@ -168,9 +168,9 @@ async def test_a_partly_copied_replica_delivers_its_events_after_an_unclean_elec
         member = _join(alone)
         await trio.sleep(20)
         w.check()
-        stored = alone.committer.end_offset - w["b"].log().segments()[0].start.offset
+        stored = alone.end_offset - w["b"].log().segments()[0].start.offset
         assert len(member.positions) == stored
-        assert alone.state.groups["g"].cursor.lag(alone.committer.end_position) == stored
+        assert alone.groups["g"].cursor.lag(alone.end_position) == stored
 
 
 @pytest.mark.parametrize(("name", "place"), [("b", 0), ("a", -1)])

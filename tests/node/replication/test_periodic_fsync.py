@@ -46,14 +46,14 @@ async def test_a_follower_syncs_rewritten_state_before_deleting_segments(
     async with world(autojump_clock, "a", "b", **set_up) as w:
         leader = await w.leader()
         await begin_group(leader, "g")
-        leader.dispatcher.open_group("g", RetryPolicy())
+        leader.open_group("g", RetryPolicy())
         for n in range(60):
             await publish(leader, f"{n}", payload=bytes(200))
             await trio.sleep(0.1)
-        leader.dispatcher.group("g").purge([(0, 60)], SettleReason.PURGED, lambda _error: None)
+        leader.group("g").purge([(0, 60)], SettleReason.PURGED, lambda _error: None)
         await trio.sleep(0.1)
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
         await trio.sleep(2)
         assert w["b"].log().start_lsn > 0
         await _only_b_comes_back(w)
-        assert (await w.leader()).state.groups["g"].cursor.low == 60
+        assert (await w.leader()).groups["g"].cursor.low == 60

@@ -129,7 +129,7 @@ async def test_a_leader_that_needs_a_corrupt_record_steps_down(autojump_clock: M
             async def late() -> None:
                 outcomes.append(await publish(leader, "waits"))
 
-            leader.committer.pause(True)
+            leader.pause_writes(True)
             nursery.start_soon(late)
             await trio.sleep(0.1)
             with pytest.raises(CorruptRecord) as met:

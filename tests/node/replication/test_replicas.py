@@ -104,7 +104,7 @@ async def test_nothing_is_visible_before_it_is_committed(autojump_clock: MockClo
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish, leader, "unseen")
             await trio.sleep(1)
-            committer = leader.committer
+            committer = leader._committer
             assert (committer.end_offset, committer.end_position) == (1, 0)
             assert leader.find(b"unseen") is None
             assert leader.history().end_lsn < leader._log.end_lsn
@@ -229,12 +229,12 @@ async def test_timers_positions_and_groups_survive_failover(autojump_clock: Mock
         await w["a"].crash()
         await w.elect()
         leader = await w.leader()
-        assert leader.committer.end_position == 1
+        assert leader.end_position == 1
         assert leader.start_position("earliest") == 0
-        assert "g" in leader.state.groups
-        assert len(leader.state.timers.pending) == 2
+        assert "g" in leader.groups
+        assert len(leader.timers.pending) == 2
         await trio.sleep(20.01 - trio.current_time())
-        assert leader.committer.end_position == 2
+        assert leader.end_position == 2
         fired = leader.events.reader().fired([(1, 2)])
         assert fired.due_ms.tolist() == [START_MS + 20_000]
 

@@ -127,7 +127,7 @@ async def test_of_two_commits_in_one_write_only_one_counts(autojump_clock):
             await forward(event)
 
     async with stage(autojump_clock) as (node, db, events):
-        event, committer = await anext(events), partition_of(node, "t").committer
+        event, committer = await anext(events), partition_of(node, "t")._committer
         committer.pause(True)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(race, event)

@@ -47,7 +47,7 @@ async def test_an_unconfirmed_effect_is_not_repeated_after_retention(
             assert await trim(node, db, "out")
         await (rebuild(node) if rebuilt else node.restart())
         assert b"0" not in await stored(db)
-        assert partition_of(node, "t").state.outbox.backlog == 0
+        assert partition_of(node, "t").outbox.backlog == 0
 
 
 @pytest.mark.parametrize("rebuilt", [False, True])

@@ -205,22 +205,22 @@ class Locator:
         found = EventsFound([])
         for index in request.partitions:
             leader = self._broker.partition(request.topic, index, request.partition_count)
-            state, own = leader.state, by_home[index]
+            own = by_home[index]
             rows = own if request.at_home else sorted(set(range(batch.count)).difference(own))
-            known = await leader.read(state.dedup.find, [ids[i] for i in rows]) or ()
+            known = await leader.offsets_of([ids[i] for i in rows])
             offsets = {
                 i: at
-                for i, at in zip(rows, known, strict=False)
-                if at is not None and state.may_show(at)
+                for i, at in zip(rows, known, strict=True)
+                if at is not None and leader.may_show(at)
             }
             stored = await _keys_and_times(leader, list(offsets.values()))
             for (i, at), (key, due_ms) in zip(offsets.items(), stored, strict=True):
                 if key == keys[i]:
                     found.places.append((i, index))
-                    is_repeat = state.dedup.is_reserved(at) or due_ms == batch.due[i]
-                    if is_repeat and at not in state.timers.pending:
+                    is_repeat = leader.is_id_reserved(at) or due_ms == batch.due[i]
+                    if is_repeat and at not in leader.timers.pending:
                         found.ended.append(i)
-                elif key and keys[i] and at in state.timers.pending:
+                elif key and keys[i] and at in leader.timers.pending:
                     found.taken.append(i)
             await trio.lowlevel.checkpoint()
         return found

@@ -43,7 +43,8 @@ class Restorer:
 
     async def restore(self, leader: Partition, request: m.RestoreCancelled) -> m.Restored:
         """Make a page of the events that were cancelled in a period pending again."""
-        history, times = leader.history(), leader.state.times
+        history = leader.history()
+        times = leader.times
         span = Span(times.to_log(request.since_ms), times.to_log(request.until_ms))
         replay = m.Replay.without_stream(
             request.topic,
@@ -59,7 +60,7 @@ class Restorer:
         token = None
         if isinstance(request, m.UndoCancel):
             token = cancel_receipts.bulk_token(request.cancel_id)
-            if (began_ms := await leader.read(leader.state.receipts.get, token)) is None:
+            if (began_ms := await leader.read(leader.receipt, token)) is None:
                 return m.Restored(NO_REQUEST, m.RestoreCounts(), None, None)
             span = Span(max(span.start_ms, began_ms), span.end_ms)
         scan = CancelScan(history, start, start.until, span, follows=False, token=token)
@@ -87,16 +88,15 @@ class Restorer:
         """Restore what can be restored of `published`, the first events of `found`; count outcomes."""
         batch = await _with_latest_dues(leader, found.offsets, published)
         is_barred = partial(_is_barred, request, found, batch)
-        receipt = leader.state.receipts.get
-        barred = [await leader.read(is_barred, receipt, row) for row in range(batch.count)]
+        barred = [await leader.read(is_barred, leader.receipt, row) for row in range(batch.count)]
         offsets, ids = found.offsets[: batch.count].tolist(), batch.ids()
-        holders = await leader.read(leader.state.dedup.find, ids) or [None] * len(ids)
+        holders = await leader.offsets_of(ids)
         elsewhere = await self._used_at_home(leader, batch)
         schedules, now_ms = self._metadata.view.schedules, leader.now_ms
-        window_start_ms = leader.state.times.before(now_ms - leader.dedup_window_ms)
+        window_start_ms = leader.times.before(now_ms - leader.dedup_window_ms)
 
         def outcome(row: int) -> str | None:
-            if not leader.state.may_show(offsets[row]):
+            if not leader.may_show(offsets[row]):
                 return None if request.has_filter else "erased"
             due_ms, expires_ms = batch.due[row], batch.expires(row)
             if request.key not in {None, batch.key(row)}:
@@ -128,7 +128,7 @@ class Restorer:
                 latest=batch,
                 is_barred=lambda staging, row: is_barred(staging.receipt, row),
             )
-            stored: int = await await_callback(lambda done: leader.committer.submit(restore(done)))
+            stored: int = await await_callback(lambda done: leader.submit(restore(done)))
             counts["id_in_use"] = max(0, counts["id_in_use"] + len(rows) - stored)
             counts["restored"] = stored
         return counts

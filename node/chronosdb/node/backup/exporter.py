@@ -115,7 +115,7 @@ def _page(data: bytes, skip: int) -> memoryview:
 
 
 def _redrive_digest(partition: Partition) -> str:
-    group = partition.state.groups.get(m.REDRIVE_GROUP)
+    group = partition.groups.get(m.REDRIVE_GROUP)
     if group is None:
         return ""
     return f"{group.since_ms}-{blake2b(group.cursor.to_bytes(), digest_size=16).hexdigest()}"

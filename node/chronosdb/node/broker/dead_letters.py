@@ -76,7 +76,7 @@ class _Lane:
     def charge(self) -> None:
         """Count this queue's current size in bytes against its consumer group's memory limit."""
         source, group, since_ms, _ = self.route
-        source.dispatcher.charge_letters(group, since_ms, self.letters.nbytes - self.charged_bytes)
+        source.charge_letters(group, since_ms, self.letters.nbytes - self.charged_bytes)
         self.charged_bytes = self.letters.nbytes
 
 
@@ -137,7 +137,7 @@ class DeadLetterPublisher:
                 async with lane.lock:
                     stored = await self._send_batch(lane)
                 if stored:
-                    await await_callback(partial(source.dispatcher.dead_lettered, stored))
+                    await await_callback(partial(source.dead_lettered, stored))
                 for letter in stored:
                     _log(source, letter, source.id.topic + SUFFIX)
             except ChronosError as error:
@@ -238,7 +238,7 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     Raises:
         ChronosError: the first event cannot be read.
     """
-    wants = source.dispatcher.wants
+    wants = source.wants_letter
     wanted = list(takewhile(wants, letters))
     if not wanted:  # Retention may have deleted these events.
         return [None for _ in takewhile(lambda letter: not wants(letter), letters)]
@@ -251,11 +251,11 @@ async def _copies(source: Partition, letters: Sequence[DeadLetter]) -> list[Row 
     found = list(zip(wanted, events, due.offsets.tolist(), due.due_ms.tolist(), strict=False))
     for (letter, (batch, i), offset, _), run in zip(found, runs, strict=False):
         if wants(letter):
-            group, expires_ms = source.dispatcher.group(letter.group), batch.expires(i)
-            if not source.state.may_show(offset):
+            group, expires_ms = source.group(letter.group), batch.expires(i)
+            if not source.may_show(offset):
                 group.skip([run], SettleReason.PURGED)
             elif expires_ms is not None and expires_ms <= group.host.clock_ms():
-                source.dispatcher.sender.expirer.end(group, [run], expires_ms)
+                source.expire(group, [run], expires_ms)
     return [
         _copy(source, letter, event, offset, due_ms) if wants(letter) else None
         for letter, event, offset, due_ms in found

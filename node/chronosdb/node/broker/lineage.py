@@ -39,15 +39,15 @@ class Lineage:
 
     def led(self, partition: Partition) -> None:
         """Prepare a partition, before any of its groups is opened."""
-        partition.dispatcher.fork_id = fork_id(self._metadata.view, partition.id)
+        partition.set_fork_id(fork_id(self._metadata.view, partition.id))
         # Under a test's clock, a topic can be used, deleted and created again in one millisecond.
         if partition.id.topic == self._closed_topic:
-            partition.state.groups.retire(self._closed_ms)
+            partition.groups.retire(self._closed_ms)
 
     def deposed(self, partition: Partition) -> None:
         """Remember the incarnations of a partition that this node no longer leads."""
         if partition.id.topic != self._closed_topic:
             self._closed_topic = partition.id.topic
             self._closed_ms = 0
-        groups = partition.state.groups
+        groups = partition.groups
         self._closed_ms = max(self._closed_ms, groups.retired_ms, *map(groups.used_ms, groups))

@@ -18,12 +18,11 @@ class LogTimeKeeper:
 
     def led(self, partition: Partition) -> None:
         """Tell a partition what it needs from the metadata to judge and correct its log time."""
-        committer = partition.committer
-        committer.feature_level = lambda: self._metadata.view.feature_level
-        if (topic := self._metadata.view.topics.get(partition.id.topic)) is not None:
-            committer.stamper.created_ms = topic.created_ms
-        committer.review_time()
+        topic = self._metadata.view.topics.get(partition.id.topic)
+        created_ms = None if topic is None else topic.created_ms
+        partition.use_metadata(lambda: self._metadata.view.feature_level, created_ms)
+        partition.review_time()
 
     def _review_all(self) -> None:
         for partition in self._broker.open_partitions():
-            partition.committer.review_time()
+            partition.review_time()

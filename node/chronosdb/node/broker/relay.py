@@ -76,7 +76,7 @@ class _Lane:
 
     @property
     def queue(self) -> Sequence[Numbered]:
-        return self.source.state.outbox.queues.get(self.target, ())
+        return self.source.outbox.queues.get(self.target, ())
 
     @property
     def is_behind(self) -> bool:
@@ -106,7 +106,7 @@ class Relay:
 
     def watch(self, source: Partition) -> None:
         """Relay a partition's outbox for as long as this node leads the partition."""
-        outbox = source.state.outbox
+        outbox = source.outbox
         outbox.on_added = partial(self._open_lane, source)
         for target in outbox.queues:
             self._open_lane(source, target)
@@ -122,7 +122,7 @@ class Relay:
     def has_applied(self, source: Partition, target: LogName, serial: Serial) -> bool:
         """Tell whether a target is known to have applied an entry of the source's outbox."""
         lane = self._lanes.get((source, target))
-        return not source.state.outbox.has(target, serial) or bool(lane and lane.applied >= serial)
+        return not source.outbox.has(target, serial) or bool(lane and lane.applied >= serial)
 
     async def receive(
         self, partition: Partition, source: bytes, entries: Sequence[Numbered]
@@ -284,7 +284,7 @@ async def _confirm(lane: _Lane, last: Serial, orphans: Sequence[Entry] = ()) -> 
 
     def submit(outcome: Outcome) -> None:
         nbytes = sum(entry.weight for entry in orphans)
-        source.committer.submit(WriteProposal(draft, outcome, nbytes, sheddable=bool(orphans)))
+        source.submit(WriteProposal(draft, outcome, nbytes, sheddable=bool(orphans)))
 
     await source.relay_gate.step()
     await await_callback(submit)

@@ -75,7 +75,7 @@ class StandalonePartitions(PartitionManager):
                 "%d partitions of %d topics are open; %d events are pending",
                 len(self._partitions),
                 len(view.topics),
-                sum(len(p.state.timers.pending) for p in self._partitions.values()),
+                sum(len(p.timers.pending) for p in self._partitions.values()),
             )
             task_status.started()
             await self._stopping.wait()

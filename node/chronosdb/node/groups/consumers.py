@@ -133,7 +133,7 @@ class Consumers:
             joined(None)
             self._members_changed(key, group)
             for partition in group.partitions.values():
-                partition.dispatcher.group(member.group).greet([member])
+                partition.group(member.group).greet([member])
             for partition in self._led_of(member.topic):
                 if partition.id.partition not in group.partitions:
                     self._open_in(key, group, partition)
@@ -186,13 +186,13 @@ class Consumers:
                     if partition in led:
                         raise error
                 # Repeat if leadership changed, or a delayed deletion of the group was committed.
-                if led == before and all(group in partition.state.groups for partition in led):
+                if led == before and all(group in partition.groups for partition in led):
                     break
-        return [p for p in self._led_of(topic) if group in p.state.groups]
+        return [p for p in self._led_of(topic) if group in p.groups]
 
     def _open_group(self, partition: Partition, group: str, mode: str) -> None:
         policy = self._broker.retry_policy(partition.id.topic)
-        partition.dispatcher.open_group(group, policy, mode=mode)
+        partition.open_group(group, policy, mode=mode)
         self.on_opened(partition, group)
 
     def partitions(self, key: GroupKey) -> list[Partition]:
@@ -275,17 +275,14 @@ class Consumers:
             group = self._groups[key]
             self._members_changed(key, group)
             for partition, member in product(group.partitions.values(), gone):
-                partition.dispatcher.release(member.group, member, orderly=orderly)
+                partition.release_member(member.group, member, orderly=orderly)
             if not group.members:
                 self._drop(key)
 
     def led(self, partition: Partition) -> None:
         """Start delivering to connected consumers from a partition that this node now leads."""
         self._led[partition.id.topic_id, partition.id.partition] = partition
-        partition.dispatcher.take_over(self.grace_rules)
-        partition.dispatcher.failures.is_enabled = lambda: (
-            self._broker.feature_level >= FeatureLevel.V2
-        )
+        partition.take_over(self.grace_rules, lambda: self._broker.feature_level >= FeatureLevel.V2)
         for key, group in list(self._by_topic.get(partition.id.topic, {}).items()):
             if group.topic_id == partition.id.topic_id:
                 self._open_in(key, group, partition)
@@ -298,7 +295,7 @@ class Consumers:
         for key, group in self._by_topic.get(partition.id.topic, {}).items():
             if group.partitions.get(index) is partition:
                 del group.partitions[index]
-                partition.dispatcher.set_members(key[1], Pool(), joined=False)
+                partition.set_members(key[1], Pool(), joined=False)
                 self._assign(key, group, changed=())
 
     async def run(self, metadata: Metadata) -> None:
@@ -368,7 +365,7 @@ class Consumers:
                     self._open_group(partition, key[1], group.mode)
                     group.partitions[partition.id.partition] = partition
                     self._assign(key, group, changed=[partition.id.partition])
-                    partition.dispatcher.group(key[1]).greet(group.members.values())
+                    partition.group(key[1]).greet(group.members.values())
 
         try:
             partition.create_group(key[1], self._start(partition, key[1], group.start), on_created)
@@ -384,7 +381,7 @@ class Consumers:
         if start == "latest":
             with suppress(NotFound):  # The group was deleted and is being recreated.
                 created_ms = self._broker.group(partition.id.topic, group).created_ms
-                return max(created_ms, partition.committer.stamper.last_ms - _LOOKBACK_MS)
+                return max(created_ms, partition.last_record_ms - _LOOKBACK_MS)
         return start
 
     def _members_changed(self, key: GroupKey, group: _Group) -> None:
@@ -400,7 +397,7 @@ class Consumers:
             indices |= self._choose_owners(key, group)
         for index in sorted(indices):
             pool = group.own_pools[group.owners[index]] if index in group.owners else group.pool
-            group.partitions[index].dispatcher.set_members(key[1], pool, joined=bool(group.members))
+            group.partitions[index].set_members(key[1], pool, joined=bool(group.members))
 
     def _choose_owners(self, key: GroupKey, group: _Group) -> set[int]:
         """Update an ordered group's owners, and return the partitions whose owner has changed."""

@@ -123,7 +123,7 @@ class DeadLetters:
             await self._consumers.open(topic, REDRIVE_GROUP, "shared", "earliest")
             reply = Future[ChronosError | None]()
             found = self._broker.partition(topic, index)
-            found.dispatcher.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
+            found.group(REDRIVE_GROUP).purge(runs, reason, reply.set)
         if (error := await reply.get()) is not None:
             raise error
 
@@ -192,7 +192,7 @@ async def read_page(leader: Partition, position: int, limit: int) -> m.DeadLette
         empty = memoryview(b"")
         return m.DeadLettersPage(NO_REQUEST, empty, empty, empty, empty, None)
     grants = [Grant(start, stop, 1) for start, stop in runs]
-    group = leader.state.groups.get(REDRIVE_GROUP)
+    group = leader.groups.get(REDRIVE_GROUP)
     since_ms = None if group is None else group.since_ms
     due, pages = await leader.events.at_positions(runs, FRAME_BYTES, skip_lost=True)
     frames = deliveries(
@@ -207,7 +207,7 @@ async def read_page(leader: Partition, position: int, limit: int) -> m.DeadLette
     frame = next(iter(frames)).frame
     next_position = frame.positions.cast("q")[-1] + 1
     more = next_position if open_letters(leader, next_position) else None
-    published = leader.state.times.column_to_clock(frame.published)
+    published = leader.times.column_to_clock(frame.published)
     return m.DeadLettersPage(
         NO_REQUEST, frame.positions, frame.offsets, published, frame.batch, more, since_ms
     )
@@ -215,7 +215,7 @@ async def read_page(leader: Partition, position: int, limit: int) -> m.DeadLette
 
 async def read_last_page(leader: Partition, request: ListLastLetters) -> m.DeadLettersPage:
     """Return the last unhandled letters below a position: as many as fit, in position order."""
-    before = leader.committer.end_position if request.before is None else request.before
+    before = leader.end_position if request.before is None else request.before
     limit = min(request.limit, _LETTERS_MAX)
     while True:
         runs = [(start, min(stop, before)) for start, stop in open_letters(leader, 0)]
@@ -234,11 +234,11 @@ def open_letters(partition: Partition, position: int) -> list[Run]:
 
     The result lists ranges of positions, starting at `position`.
     """
-    end = partition.committer.end_position
-    position = max(position, partition.state.first_position)
+    end = partition.end_position
+    position = max(position, partition.first_position)
     if position >= end:
         return []
-    group = partition.state.groups.get(REDRIVE_GROUP)
+    group = partition.groups.get(REDRIVE_GROUP)
     return [(position, end)] if group is None else group.cursor.unsettled(position, end)
 
 

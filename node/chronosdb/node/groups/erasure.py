@@ -209,20 +209,20 @@ class Eraser:
         if found is None:
             raise Overloaded(
                 f"the keys of partition {request.partition} of topic {request.topic!r} are still"
-                f" being indexed ({leader.state.keys.backlog_bytes} bytes of log remain); try again"
+                f" being indexed ({leader.history().state.keys.backlog_bytes} bytes of log remain); try again"
             )
         # The records list the positions and failures of its events in every group.
-        event_bytes = _LSN_BYTES * FAILURES_KEPT * (1 + len(leader.state.groups))
+        event_bytes = _LSN_BYTES * FAILURES_KEPT * (1 + len(leader.groups))
         size = max(1, min(_PAGE_EVENTS, leader.transaction_bytes // event_bytes))
         offsets = await _verified(leader, found.offsets[:size].tolist(), request.key)
         following = found.offsets.item(size) if found.size > size else None
         if request.dry_run:
-            new = list(filter(leader.state.may_show, offsets))
-            pending = sum(offset in leader.state.timers.pending for offset in new)
+            new = list(filter(leader.may_show, offsets))
+            pending = sum(offset in leader.timers.pending for offset in new)
             return f.KeyErased(len(new), pending, following)
         if not (offsets or self._may_have_leftovers(leader, request.key)):
             return f.KeyErased(0, 0, following)
-        unfired = [offset for offset in offsets if offset in leader.state.timers.pending]
+        unfired = [offset for offset in offsets if offset in leader.timers.pending]
         # First, so that no failure of these events is logged after their erasure.
         positions = await self._end_deliveries(leader, offsets)
         failures = [] if self._is_upgraded else _failures(leader, positions)
@@ -237,7 +237,7 @@ class Eraser:
         Failure texts outlive the events that retention deletes, and a saved tail has lost events.
         """
         info, index = self._broker.topic(leader.id.topic), leader.id.partition
-        is_possible = leader.state.trimmed_position > 0 or len(info.replicas[index]) > 1
+        is_possible = leader.history().state.trimmed_position > 0 or len(info.replicas[index]) > 1
         return is_possible and index in likely_partitions(key, info.partitions)
 
     async def _end_deliveries(self, leader: Partition, offsets: list[int]) -> RunSet:
@@ -256,8 +256,9 @@ class Eraser:
         for name, index in request.partitions:
             lsns.append(None)
             with suppress(ChronosError):
-                replica = self._broker.following(name, index) or self._broker.partition(name, index)
-                state, erasures = replica.state, replica.state.erasures
+                follower = self._broker.following(name, index)
+                state = (follower or self._broker.partition(name, index).history()).state
+                erasures = state.erasures
                 # Retention may have deleted the ERASE records before this replica saw them.
                 lsns[-1] = state.applied_lsn if erasures.since_ms is None else erasures.removed_lsn
         return f.Removal(lsns)
@@ -274,8 +275,7 @@ def _partitions(*topics: TopicInfo | None) -> set[_Address]:
 
 async def _verified(leader: Partition, candidates: list[int], key: bytes) -> list[int]:
     """Return those of the key index's offsets that are stored and have the key."""
-    state, end = leader.state, leader.committer.end_offset
-    stored = [o for o in candidates if o < end and state.is_stored(o)]
+    stored = [o for o in candidates if o < leader.end_offset and leader.is_stored(o)]
     found: list[int] = []
 
     def compare(first: int, page: Page) -> None:
@@ -289,19 +289,19 @@ async def _positions(leader: Partition, offsets: list[int]) -> RunSet:
     """Return the positions of those of the events that have fired."""
     positions = RunSet()
     for offset in offsets:
-        if event_state(leader.state.timers, offset) is EventState.FIRED and (
-            firing := await leader.events.firing(offset, leader.committer.end_position)
+        if event_state(leader.timers, offset) is EventState.FIRED and (
+            firing := await leader.firing(offset)
         ):
             positions.add(firing.position, firing.position + 1)
-    if leader.state.kept and offsets:  # Their FIRE records are deleted.
-        find = partial(leader.state.kept.positions_of, np.array(offsets, np.int64))
+    if leader.kept and offsets:  # Their FIRE records are deleted.
+        find = partial(leader.kept.positions_of, np.array(offsets, np.int64))
         positions.add_many(np.array(await leader.events.in_thread(find), np.int64))
     return positions
 
 
 def _failures(leader: Partition, positions: RunSet) -> list[int]:
     """Return the LSNs of the failures that stories show. Replicas of 0.3.0 blank only those."""
-    marks = (mark for run in positions for mark in leader.state.outcomes.marks(*run, of_all=True))
+    marks = (mark for run in positions for mark in leader.outcomes.marks(*run, of_all=True))
     failures = sorted({mark.lsn for mark in marks if mark.is_failure})
     if _LSN_BYTES * len(failures) > leader.transaction_bytes:
         raise InvalidArgument(
@@ -313,12 +313,12 @@ def _failures(leader: Partition, positions: RunSet) -> list[int]:
 
 async def _write(leader: Partition, erasure: Erasure) -> Counts:
     return await await_callback_in_time(
-        lambda outcome: leader.committer.submit(EraseProposal(erasure, outcome))
+        lambda outcome: leader.submit(EraseProposal(erasure, outcome))
     )
 
 
 async def _locate(leader: Partition, _request: f.LocateErasures) -> f.ErasuresLocated:
-    sources = {PartitionId.of_log_id(source) for source in leader.state.outbox.received}
+    sources = {PartitionId.of_log_id(source) for source in leader.outbox.received}
     # A replica that is behind may hold events that retention has deleted here.
-    lsn = max(leader.state.erasures.end_lsn, leader.state.index.log.start_lsn)
+    lsn = max(leader.history().state.erasures.end_lsn, leader.history().log.start_lsn)
     return f.ErasuresLocated(lsn, sorted((one.topic_id, one.partition) for one in sources))

@@ -36,19 +36,19 @@ _BLOCKS_KEPT: Final = 4
 
 def next_retries(leader: Partition, group: str, start: int, limit: int) -> RetryRows:
     """Return a group's first `limit` waiting retries from position `start` on."""
-    if (queue := leader.dispatcher.queue(group)) is not None:
+    if (queue := leader.queue(group)) is not None:
         return queue.next_retries(start, limit)
-    return leader.state.groups[group].retries.following(start, limit)
+    return leader.groups[group].retries.following(start, limit)
 
 
 def settled_state(
     leader: Partition, group: str, position: int, marks: Iterable[Mark]
 ) -> str | None:
     """Return why a group is done with an event, or None if it is not. `marks` are its own."""
-    outcomes = leader.state.outcomes
+    outcomes = leader.outcomes
     if position in outcomes.withdrawn:
         return "withdrawn"
-    if not leader.state.groups[group].cursor.is_settled(position):
+    if not leader.groups[group].cursor.is_settled(position):
         return None
     for mark in marks:
         if not mark.is_failure:
@@ -64,7 +64,7 @@ class MarkReader:
     def __init__(self, leader: Partition) -> None:
         self._leader = leader
         self._blocks: dict[int, dict[str, list[Mark]]] = {}
-        self._applied_lsn = leader.state.applied_lsn
+        self._applied_lsn = leader.applied_lsn
 
     async def of(self, group: str, position: int) -> list[Mark]:
         """Return a group's marks of one position, oldest first. They hold until the next `await`."""
@@ -72,11 +72,13 @@ class MarkReader:
         return [mark for mark in marks if mark.start <= position < mark.stop]
 
     def _block(self, block: int) -> dict[str, list[Mark]]:
-        state = self._leader.state
-        if self._applied_lsn != state.applied_lsn or len(self._blocks) > _BLOCKS_KEPT:
-            self._blocks, self._applied_lsn = {}, state.applied_lsn
+        leader = self._leader
+        if self._applied_lsn != leader.applied_lsn or len(self._blocks) > _BLOCKS_KEPT:
+            self._blocks, self._applied_lsn = {}, leader.applied_lsn
         if block not in self._blocks:
-            self._blocks[block] = by_group(state.outcomes.marks(block * BLOCK, (block + 1) * BLOCK))
+            self._blocks[block] = by_group(
+                leader.outcomes.marks(block * BLOCK, (block + 1) * BLOCK)
+            )
         return self._blocks[block]
 
 
@@ -92,10 +94,10 @@ class OutcomeReader:
         self, group: str, position: int, expires_ms: int | None, marks: Sequence[Mark]
     ) -> GroupOutcome:
         """Return an event's outcome without its failures. The group must exist."""
-        leader, queue = self._leader, self._leader.dispatcher.queue(group)
+        leader, queue = self._leader, self._leader.queue(group)
         state = settled_state(leader, group, position, marks)
         if state == "dead" or (state is None and queue is not None and queue.is_given_up(position)):
-            name = letter_id(leader, group, leader.state.groups[group].since_ms, position)
+            name = letter_id(leader, group, leader.groups[group].since_ms, position)
             return GroupOutcome(group, "dead", letter_id=name.decode())
         if state is not None:
             return GroupOutcome(group, cast("OutcomeState", state))
@@ -106,7 +108,8 @@ class OutcomeReader:
 
     async def failures(self, lsns: Iterable[int]) -> dict[int, FailedAttempt]:
         """Read the newest of these FAILURE records, except those that retention has just deleted."""
-        log, newest_first = self._leader.state.index.log, sorted(set(lsns), reverse=True)
+        log = self._leader.history().log
+        newest_first = sorted(set(lsns), reverse=True)
 
         def read() -> dict[int, FailedAttempt]:
             found, nbytes = {}, 0
@@ -120,14 +123,14 @@ class OutcomeReader:
                     if nbytes > _TRACEBACK_BYTES:
                         error = replace(error, traceback="")
                     details = note.reason, *astuple(error), note.counts, note.worker
-                    failed_ms = self._leader.state.times.to_clock(record.ts_ms)
+                    failed_ms = self._leader.times.to_clock(record.ts_ms)
                     found[lsn] = FailedAttempt(note.attempt, failed_ms, *details)
             return found
 
         return await self._leader.events.in_thread(read) if newest_first else {}
 
     def _unsettled(self, group: str, position: int) -> GroupOutcome:
-        queue = self._leader.dispatcher.queue(group)
+        queue = self._leader.queue(group)
         for _, _, lease in queue.leases(position, position + 1) if queue else ():
             member = self._holders.member(group, lease.member)
             worker = None if member is None else member.holder(self._leader.id.partition, position)

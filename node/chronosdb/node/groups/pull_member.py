@@ -12,8 +12,8 @@ import trio
 
 from chronosdb.node.groups.pull_history import PullHistory, Taken
 from chronosdb.node.groups.pull_subscription import PullSubscription
-from chronosdb.node.partition.delivering.dispatcher import Dispatcher
 from chronosdb.node.partition.delivering.group import Group
+from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.node.peers.stateless_messages import Lease, Pull, SettleLeases
 from chronosdb.node.runtime.future import Future
@@ -53,12 +53,11 @@ class PullMember:
     def has_leases(self) -> bool:
         """Whether a pulled event still awaits its ack."""
         member = self.subscription
-        return any(p.dispatcher.in_flight(self._group, member) for p in member.partitions)
+        return any(p.in_flight(self._group, member) for p in member.partitions)
 
-    def ready(self) -> list[Dispatcher]:
-        """Return the dispatchers that have an event to deliver."""
-        dispatchers = (partition.dispatcher for partition in self.subscription.partitions)
-        return [one for one in dispatchers if one.has_work(self._group)]
+    def ready(self) -> list[Partition]:
+        """Return the partitions that have an event to deliver."""
+        return [one for one in self.subscription.partitions if one.has_work(self._group)]
 
     async def watch(self, node: str, wait_s: float) -> None:
         """Wait until an event is ready. This ends the earlier wait that `node` has abandoned."""
@@ -97,27 +96,27 @@ class PullMember:
 
     def _take_back(self, worker: m.WorkerInfo, frames: list[Taken]) -> None:
         member = self.subscription
-        led = {one.id.partition: one.dispatcher for one in member.partitions} if frames else {}
+        led = {one.id.partition: one for one in member.partitions} if frames else {}
         for index, since_ms, positions, attempts in frames:
-            group = led[index].opened(self._group) if index in led else None
+            group = led[index].opened_group(self._group) if index in led else None
             if group is not None and group.token == since_ms:
                 for position, attempt in zip(positions.cast("q"), attempts.cast("H"), strict=True):
                     if member.holder(index, position) == worker:
                         group.put_back(member, [(position, position + 1)], attempt)
 
-    async def settle(self, dispatcher: Dispatcher, request: SettleLeases) -> list[Lease]:
+    async def settle(self, leader: Partition, request: SettleLeases) -> list[Lease]:
         """Apply a verdict durably, and return the leases on which it had no effect."""
-        progress = dispatcher.progress(self._group)
-        since_ms = None if progress is None else dispatcher.token(self._group)
+        progress = leader.progress(self._group)
+        since_ms = None if progress is None else leader.group_token(self._group)
         current = [lease for lease in request.leases if lease.since_ms == since_ms]
         lost = [lease for lease in request.leases if lease.since_ms != since_ms]
         replies = []
         if request.verdict == "ack":
-            replies = self._ack(dispatcher.group(self._group), current) if current else []
+            replies = self._ack(leader.group(self._group), current) if current else []
         else:
             for lease in current:
                 reply = Future[ChronosError | None]()
-                if self._apply(dispatcher, request, lease, reply.set):
+                if self._apply(leader, request, lease, reply.set):
                     replies.append(reply)
                 else:
                     lost.append(lease)
@@ -126,9 +125,9 @@ class PullMember:
                 raise error
         return lost
 
-    def _delay_ms(self, dispatcher: Dispatcher, request: SettleLeases, lease: Lease) -> int | None:
+    def _delay_ms(self, leader: Partition, request: SettleLeases, lease: Lease) -> int | None:
         """Return the delay of a nack, or None for the group's backoff."""
-        queue = dispatcher.queue(self._group)
+        queue = leader.queue(self._group)
         if request.ms is None or not request.at_least or queue is None:
             return request.ms
         held = queue.leases(lease.position, lease.position + 1)
@@ -158,12 +157,10 @@ class PullMember:
                 group.ack(runs, reply.set, member=holder)
         return replies
 
-    def _apply(
-        self, dispatcher: Dispatcher, request: SettleLeases, lease: Lease, done: Outcome
-    ) -> bool:
+    def _apply(self, leader: Partition, request: SettleLeases, lease: Lease, done: Outcome) -> bool:
         """Nack, release or extend a lease, and return whether it was still held."""
         member, runs = self.subscription, [(lease.position, lease.position + 1)]
-        group = dispatcher.group(self._group)
+        group = leader.group(self._group)
         before = group.queue.leases(*runs[0])
         stage = Stage.CLAIMED if request.cooperative else Stage.STARTED
         group.resume(member, runs, lease.attempt, lease.since_ms, stage)
@@ -179,7 +176,7 @@ class PullMember:
                     member,
                     lease.position,
                     lease.attempt,
-                    delay_ms=self._delay_ms(dispatcher, request, lease),
+                    delay_ms=self._delay_ms(leader, request, lease),
                     reason=request.reason,
                     outcome=done,
                     final=request.verdict == "dead_letter",

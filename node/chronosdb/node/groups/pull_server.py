@@ -71,8 +71,8 @@ class PullServer:
         key = (request.topic, request.group)
         mode = (await self._broker.lookup(partial(self._broker.group, *key))).mode
         async with self._member(key, pull_mode(request.group, mode), "earliest") as member:
-            dispatcher = self._broker.partition(request.topic, request.partition).dispatcher
-            return LeasesLost(await member.settle(dispatcher, request))
+            leader = self._broker.partition(request.topic, request.partition)
+            return LeasesLost(await member.settle(leader, request))
 
     @asynccontextmanager
     async def _member(

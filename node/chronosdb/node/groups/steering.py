@@ -127,7 +127,7 @@ class Steering:
                 del self._gates[key]
         for partition in self._consumers.partitions(key):
             self._steer(partition, key)
-            group = partition.dispatcher.opened(key[1])
+            group = partition.opened_group(key[1])
             if is_changed and key in self._gates and group is not None:
                 group.empty_buffers()  # Buffered events would escape the controls.
 
@@ -137,7 +137,7 @@ class Steering:
 
     def _steer(self, partition: Partition, key: GroupKey) -> None:
         info = self._controlled.get(key)
-        partition.dispatcher.steer(key[1], info.controls if info else {}, self._gates.get(key))
+        partition.apply_controls(key[1], info.controls if info else {}, self._gates.get(key))
 
     def _renew(self, key: GroupKey, gate: Gate) -> None:
         gate.changed.set()

@@ -84,7 +84,7 @@ class Stories:
         paused = {info.group for info in groups if info.paused_ms}
         trails, holders, marks = {}, Holders(self._consumers, leader), MarkReader(leader)
         key = stored.batch.key(row)
-        for n, name in enumerate(sorted(leader.state.groups)):
+        for n, name in enumerate(sorted(leader.groups)):
             await _pause(n)
             trails[name] = await self._trail(leader, name, firing.position, key, marks)
             holders.add(name, _positions(trails[name].positions[-1:]))
@@ -96,24 +96,24 @@ class Stories:
             for position in positions:
                 last = await marks.of(name, position)
                 lsns += failure_lsns(last)
-            if name in leader.state.groups:
+            if name in leader.groups:
                 expires_ms = stored.batch.expires(row) if len(positions) == 1 else None
                 outcome = reader.outcome(name, positions[-1], expires_ms, last)
                 if modes.get(name) == KAFKA_MODE:  # It has only its committed offset.
-                    is_done = leader.state.groups[name].cursor.is_settled(firing.position)
+                    is_done = leader.groups[name].cursor.is_settled(firing.position)
                     outcome = m.GroupOutcome(name, "acked" if is_done else "waiting")
                 outcome = replace(outcome, letter_state=letter_state, paused=name in paused)
                 told.append((outcome, lsns[-FAILURES_KEPT:]))
-        is_withdrawn = firing.position in leader.state.outcomes.withdrawn
+        is_withdrawn = firing.position in leader.outcomes.withdrawn
         outcomes = await _explained(reader, told)
-        fired_ms = leader.state.times.to_clock(firing.fired_ms)
+        fired_ms = leader.times.to_clock(firing.fired_ms)
         return m.StoryReply(NO_REQUEST, event, firing.position, fired_ms, is_withdrawn, outcomes)
 
     async def successors(self, leader: Partition, offset: int, position: int) -> dict[str, int]:
         """Return, by group, the position of an event's last retried dead letter, if it has one."""
         stored, row, _ = await leader.events.one(offset)
         key, marks, found = stored.batch.key(row), MarkReader(leader), {}
-        for n, name in enumerate(sorted(leader.state.groups)):
+        for n, name in enumerate(sorted(leader.groups)):
             await _pause(n)
             last = (await self._trail(leader, name, position, key, marks)).positions[-1]
             if last != position:
@@ -125,7 +125,7 @@ class Stories:
     ) -> _Trail:
         positions = [position]
         while True:
-            own, saved = await marks.of(group, position), leader.state.groups.get(group)
+            own, saved = await marks.of(group, position), leader.groups.get(group)
             if saved is None or settled_state(leader, group, position, own) != "dead":
                 return _Trail(positions, None)
             letter = await self._letter(
@@ -161,11 +161,11 @@ class Stories:
         rows, told, columns, marks = [], [], array("q"), MarkReader(leader)
         for n, (page, i) in enumerate(events):
             own = await marks.of(group, positions[n])
-            if group not in leader.state.groups:
+            if group not in leader.groups:
                 break
             outcome = reader.outcome(group, positions[n], page.batch.expires(i), own)
             states = (request.state,) if request.state else ("running", "retrying")
-            if outcome.state in states and leader.state.may_show(due.offsets.item(n)):
+            if outcome.state in states and leader.may_show(due.offsets.item(n)):
                 rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))
                 told.append((replace(outcome, paused=bool(info.paused_ms)), failure_lsns(own)[-1:]))
                 columns.extend((positions[n], due.offsets.item(n), page.published_at(i)))
@@ -173,7 +173,7 @@ class Stories:
             NO_REQUEST,
             memoryview(columns[0::3].tobytes()),
             memoryview(columns[1::3].tobytes()),
-            leader.state.times.column_to_clock(columns[2::3].tobytes()),
+            leader.times.column_to_clock(columns[2::3].tobytes()),
             memoryview(encode_batch(rows)) if rows else empty,
             await _explained(reader, told),
             positions[len(events)] if len(events) < len(positions) else None,
@@ -185,7 +185,7 @@ class Stories:
         await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = [await self._position(leader, group, one) for one in request.ids or ()]
         positions += await _replaced_retries(leader, group, request.ids or ())
-        if group not in leader.state.groups:
+        if group not in leader.groups:
             return m.RetriedNow(NO_REQUEST, 0, None)
         if request.ids is None:
             rows = next_retries(leader, group, request.position, _RETRY_ROWS).copy()
@@ -194,7 +194,7 @@ class Stories:
             rows = _retries_at(leader, group, {at for at in positions if at is not None})
         if len(rows):
             rows["due_ms"] = np.minimum(rows["due_ms"], self._clock.now_ms())
-            await await_callback_in_time(partial(leader.hasten, group, rows))
+            await await_callback_in_time(partial(leader.retry_now, group, rows))
         return m.RetriedNow(NO_REQUEST, len(rows), following)
 
     async def _position(self, leader: Partition, group: str, message_id: bytes) -> int | None:
@@ -215,7 +215,7 @@ async def _pause(done: int) -> None:
 async def _firing(leader: Partition, found: Found | None) -> Firing | None:
     if found is None or found.state is not EventState.FIRED:
         return None
-    return await leader.events.firing(found.offset, leader.committer.end_position)
+    return await leader.firing(found.offset)
 
 
 async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
@@ -224,13 +224,13 @@ async def _find_letter(leader: Partition, request: FindLetter) -> LetterFound:
         return LetterFound(None)
     stored, row, _ = await leader.events.one(found.offset)
     marks = await MarkReader(leader).of(REDRIVE_GROUP, firing.position)
-    if (group := leader.state.groups.get(REDRIVE_GROUP)) is None:
+    if (group := leader.groups.get(REDRIVE_GROUP)) is None:
         return LetterFound("listed")
     state = settled_state(leader, REDRIVE_GROUP, firing.position, marks)
     place = (
         leader.id.partition,
         firing.position,
-        leader.state.times.to_clock(stored.published_at(row)),
+        leader.times.to_clock(stored.published_at(row)),
     )
     name = retry_id(request.letter_id, place, group.since_ms)
     return LetterFound(_LETTER_STATES.get(state, "redriven"), name)
@@ -250,12 +250,12 @@ async def _explained(
 def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
     """Return the positions that a page may list, and the first one of the next page."""
     group, start, limit = request.group, request.position, request.limit + 1
-    if group not in leader.state.groups:
+    if group not in leader.groups:
         return []
     positions = []
     if request.state != "running":
         positions += next_retries(leader, group, start, limit)["position"].tolist()
-    if (queue := leader.dispatcher.queue(group)) is not None:
+    if (queue := leader.queue(group)) is not None:
         # Any lease may belong on either list, because a retry can wait in a member's buffer.
         for first, stop, _ in queue.next_leases(start, limit):
             positions += range(first, min(stop, first + limit))
@@ -267,14 +267,12 @@ async def _replaced_retries(leader: Partition, group: str, ids: Sequence[bytes])
 
     Only the newest event of an id is indexed, so the waiting events have to be read.
     """
-    if not ids or not leader.state.receipts.is_used:  # Every replacement leaves a receipt.
-        return []
-    if await leader.read(leader.state.dedup.find, ids) is None:
+    if not await leader.may_have_replaced(ids):
         return []
     wanted = set(ids)
     found: list[int] = []
     start = 0
-    while group in leader.state.groups:
+    while group in leader.groups:
         positions = next_retries(leader, group, start, _RETRY_ROWS)["position"].tolist()
         if not positions:
             break

@@ -42,7 +42,7 @@ class Withdrawer:
         async with leader.withdrawals.turn() as held:
             if positions := _not_withdrawn(leader, positions):
                 holders = Holders(self._consumers, leader)
-                held.update(name for name in leader.state.groups if holders.add(name, positions))
+                held.update(name for name in leader.groups if holders.add(name, positions))
                 await holders.inquire(release=True)
                 plan = leader.withdrawals.plan_erasure(positions, self._kafka_groups(leader))
                 await leader.withdrawals.write(_checked(leader, plan))
@@ -56,14 +56,14 @@ class Withdrawer:
             outcome == "already_fired"
             and (found := await leader.read(leader.find, message_id)) is not None
         ):
-            firing = await leader.events.firing(found.offset, leader.committer.end_position)
+            firing = await leader.firing(found.offset)
             if firing is not None:
                 position, successors = firing.position, {}
                 if retries:
                     successors = await self._stories.successors(leader, found.offset, position)
                 own = RunSet([(position, position + 1)])
                 plan = await self._withdraw(leader, own, successors, retries=retries)
-                if position in leader.state.outcomes.withdrawn:
+                if position in leader.outcomes.withdrawn:
                     outcome = "cancelled"
                 elif plan.by_group or plan.earlier:
                     outcome = "partly_cancelled"
@@ -76,8 +76,8 @@ class Withdrawer:
             return await self._cancel_pending(leader, request, wanted)
         # The pending events came first, so one that fires meanwhile is found here.
         start = max(request.after[1], self._first_unsettled(leader))
-        end = min(request.after[2], leader.committer.end_position)
-        size = max(1, min(request.limit, _PAGE_POSITIONS // (1 + len(leader.state.groups))))
+        end = min(request.after[2], leader.end_position)
+        size = max(1, min(request.limit, _PAGE_POSITIONS // (1 + len(leader.groups))))
         stop, count = min(start + size, end), 0
         if start < stop:
             reader = leader.events.reader()
@@ -103,11 +103,12 @@ class Withdrawer:
             dry_run=request.dry_run,
             cancel_id=request.cancel_id,
         )
-        following = (True, 0, leader.committer.end_position) if place is None else (False, *place)
+        following = (True, 0, leader.end_position) if place is None else (False, *place)
         return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms, has_id)
 
     def _first_unsettled(self, leader: Partition) -> int:
-        first, groups = leader.state.trimmed_position, leader.state.groups
+        first = leader.history().state.trimmed_position
+        groups = leader.groups
         return max(first, min((group.cursor.low for group in groups.values()), default=0))
 
     async def _withdraw(
@@ -127,7 +128,7 @@ class Withdrawer:
             if not (positions := _not_withdrawn(leader, positions)):
                 return Plan(positions)
             holders = Holders(self._consumers, leader)
-            for name in leader.state.groups:
+            for name in leader.groups:
                 at = successors.get(name)
                 own = positions if at is None else RunSet([(at, at + 1)])
                 if holders.add(name, own, first_attempts=not retries) and not dry_run:
@@ -152,7 +153,7 @@ class Withdrawer:
             return own.get(name, policy).ack_timeout_ms
 
         plan = withdrawals.plan(positions, ack_timeout_ms, kafka)
-        for name in sorted(leader.state.groups.keys() - kafka) if retries else ():
+        for name in sorted(leader.groups.keys() - kafka) if retries else ():
             withdrawals.stop_retries(plan, name, positions, ack_timeout_ms(name))
             if name in successors:
                 withdrawals.stop_successor(plan, name, successors[name], ack_timeout_ms(name))
@@ -163,14 +164,14 @@ class Withdrawer:
 
 
 def _not_withdrawn(leader: Partition, positions: RunSet) -> RunSet:
-    return RunSet(part for run in positions for part in leader.state.outcomes.withdrawn.gaps(*run))
+    return RunSet(part for run in positions for part in leader.outcomes.withdrawn.gaps(*run))
 
 
 def _checked(leader: Partition, plan: Plan) -> Plan:
     """Return a plan, or raise InvalidArgument if its record would be too large."""
     if plan.nbytes > leader.transaction_bytes:
         raise InvalidArgument(
-            f"topic {leader.id.topic!r} has too many groups ({len(leader.state.groups)}) for a"
+            f"topic {leader.id.topic!r} has too many groups ({len(leader.groups)}) for a"
             f" withdrawal, which must fit into {leader.transaction_bytes} bytes; delete unused groups"
         )
     return plan
@@ -178,7 +179,7 @@ def _checked(leader: Partition, plan: Plan) -> Plan:
 
 def _changed(leader: Partition, plan: Plan) -> list[RunSet]:
     """Return the positions that some group would have received. Without groups, that is all."""
-    return list(plan.by_group.values()) if leader.state.groups else [plan.everywhere]
+    return list(plan.by_group.values()) if leader.groups else [plan.everywhere]
 
 
 async def _matching(leader: Partition, due: Due, start: int, wanted: pending.Range) -> RunSet:

@@ -15,7 +15,7 @@ async def look_ahead_problems(broker: Broker) -> list[Problem]:
     """Return a problem for each group in which events wait behind the backlog of other keys."""
     found, pacer = defaultdict[tuple[str, str], list[str]](list), Pacer()
     for partition in broker.open_partitions():
-        for group in partition.dispatcher.exhausted_groups():
+        for group in partition.exhausted_groups():
             found[partition.id.topic, group].append(str(partition.id.partition))
         await pacer.step()
     return [

@@ -63,7 +63,7 @@ class StorageCheck:
         worst: dict[str, tuple[float, int, str]] = {}
         pacer = Pacer()
         for partition in self.partition_manager.open_partitions():
-            phase, seconds = partition.committer.activity()
+            phase, seconds = partition.commit_activity()
             if seconds >= _STALLED_S:
                 one = seconds, partition.id.partition, phase.value
                 worst[partition.id.topic] = max(one, worst.get(partition.id.topic, one))

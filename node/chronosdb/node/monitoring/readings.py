@@ -57,33 +57,34 @@ class Reading:
 
     def add(self, partition: Partition, now_ms: int) -> None:
         """Add one partition's current gauge values to these totals."""
-        timers = partition.state.timers
+        timers = partition.timers
         self.partitions += 1
         self.pending += len(timers.pending)
         wakeup_ms = timers.next_wakeup_ms()
         if wakeup_ms is not None:
             self.overdue_ms = max(self.overdue_ms, now_ms - wakeup_ms)
-        for group in partition.state.groups:
-            progress = partition.dispatcher.progress(group)
+        for group in partition.groups:
+            progress = partition.progress(group)
             assert progress is not None
             self.lag[group] = self.lag.get(group, 0) + progress.lag
             self.leased += progress.leased
             self.waiting += progress.retrying
             self.dead_letters += progress.dead_letters
             self.paused += progress.is_paused
-        self.unrelayed += partition.state.outbox.backlog
-        if (oldest := partition.state.outbox.oldest) is not None:
+        self.unrelayed += partition.outbox.backlog
+        if (oldest := partition.outbox.oldest) is not None:
             self.unrelayed_ms = max(
-                self.unrelayed_ms, now_ms - partition.state.times.to_clock(oldest.ts_ms)
+                self.unrelayed_ms, now_ms - partition.times.to_clock(oldest.ts_ms)
             )
-        unsaved = partition.state.applied_lsn - partition.state.saved_lsn
+        state = partition.history().state
+        unsaved = state.applied_lsn - state.saved_lsn
         self.checkpoint_lag_bytes = max(self.checkpoint_lag_bytes, unsaved)
-        self.log_ahead_ms = max(self.log_ahead_ms, partition.state.applied_clock_ms - now_ms)
+        self.log_ahead_ms = max(self.log_ahead_ms, state.applied_clock_ms - now_ms)
         self.wheel_timers += len(timers.wheel)
         self.wheel_bytes += timers.wheel.nbytes
         self.log_bytes += partition.log_bytes
-        self.index_bytes += partition.state.index.nbytes
-        self.unindexed_bytes += partition.state.index.unindexed_bytes
+        self.index_bytes += state.index.nbytes
+        self.unindexed_bytes += state.index.unindexed_bytes
 
 
 @dataclass(frozen=True, slots=True)

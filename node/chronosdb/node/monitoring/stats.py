@@ -84,7 +84,7 @@ async def _upcoming(partitions: Sequence[Partition], now_ms: int) -> dict[str, l
     for topic, members in groupby(partitions, key=lambda partition: partition.id.topic):
         rows = []
         for partition in members:
-            rows.append(partition.state.timers.count_due(edges))
+            rows.append(partition.timers.count_due(edges))
             await trio.lowlevel.checkpoint()
         # A partition with many timers may report fewer minutes.
         counts[topic] = [sum(column) for column in zip(*rows, strict=False)]

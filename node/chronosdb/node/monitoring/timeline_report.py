@@ -90,9 +90,9 @@ class TimelineReporter:
         due: dict[str, Int64s] = {}
         unread = Counter[str]()
         for partition in partitions:
-            if not partition.state.timers.pending:
+            if not partition.timers.pending:
                 continue
-            key = partition.id.topic_id, partition.id.partition, partition.state.applied_lsn
+            key = partition.id.topic_id, partition.id.partition, partition.applied_lsn
             counts = known[key] if key in known else await _read(partition, axes)
             if counts is None:
                 unread[partition.id.topic] += 1
@@ -104,7 +104,7 @@ class TimelineReporter:
 
 async def _read(partition: Partition, axes: Sequence[range]) -> Int64s | None:
     """Return the number of pending events, followed by the bucket counts of the same instant."""
-    timers = partition.state.timers
+    timers = partition.timers
     for _ in range(_ATTEMPTS):
         pending, reader = len(timers.pending), timers.counts.reader()
         if (counts := await partition.events.in_thread(partial(reader.count, axes))) is not None:

@@ -6,20 +6,24 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import TypeVar, TypeVarTuple
+from operator import attrgetter
+from typing import Any, Concatenate, ParamSpec, TypeVar, TypeVarTuple, cast
 
 import trio
 
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
-from chronosdb.node.partition.delivering.group import ignore
+from chronosdb.node.partition.delivering.grace import GraceRules
+from chronosdb.node.partition.delivering.group import Group, ignore
 from chronosdb.node.partition.delivering.withdrawal import Withdrawals
 from chronosdb.node.partition.history import History
 from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.resources import ReadResources
 from chronosdb.node.partition.relay_gate import RelayGate
-from chronosdb.node.partition.stored.reader import first_since
+from chronosdb.node.partition.stored.due import Due
+from chronosdb.node.partition.stored.firing import Firing
+from chronosdb.node.partition.stored.reader import Slice, first_since
 from chronosdb.node.partition.stored.records import RosterChange
 from chronosdb.node.partition.stored.relay_records import Entry, Numbered, Serial
 from chronosdb.node.partition.trimming.limits import RetentionLimits
@@ -55,7 +59,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.gc_tuning import weakly
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.loop_reads import patiently
-from chronosdb.sched import PolicyError, RetryPolicy, RetryRows
+from chronosdb.sched import PolicyError, RetryPolicy, RetryRows, Run
 from chronosdb.wal import Log, LogOptions
 from chronosdb.wire import EventBatch
 from chronosdb.wire.effects import Effects
@@ -76,12 +80,54 @@ class Found:
     moved_ms: int | None
 
 
+P = ParamSpec("P")
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 
+def _method_of(
+    part: str, method: Callable[Concatenate[Any, P], T]
+) -> Callable[Concatenate[Partition, P], T]:
+    """Offer a method of a private part as the partition's own, without the cost of a second call."""
+    offered: Any = property(attrgetter(f"{part}.{method.__name__}"), doc=method.__doc__)
+    return cast("Callable[Concatenate[Partition, P], T]", offered)
+
+
 class Partition:
-    """A partition that this node leads."""
+    """A partition that this node leads.
+
+    Other packages use its state, committer and dispatcher only through what it offers here.
+    """
+
+    may_show = _method_of("_state", PartitionState.may_show)
+    is_stored = _method_of("_state", PartitionState.is_stored)
+
+    submit = _method_of("_committer", Committer.submit)
+    pause_writes = _method_of("_committer", Committer.pause)
+    hurry_acks = _method_of("_committer", Committer.hurry)
+    replicated = _method_of("_committer", Committer.replicated)
+    review_time = _method_of("_committer", Committer.review_time)
+    commit_activity = _method_of("_committer", Committer.activity)
+
+    open_group = _method_of("_dispatcher", Dispatcher.open_group)
+    group = _method_of("_dispatcher", Dispatcher.group)
+    opened_group = _method_of("_dispatcher", Dispatcher.opened)
+    queue = _method_of("_dispatcher", Dispatcher.queue)
+    progress = _method_of("_dispatcher", Dispatcher.progress)
+    in_flight = _method_of("_dispatcher", Dispatcher.in_flight)
+    has_work = _method_of("_dispatcher", Dispatcher.has_work)
+    group_token = _method_of("_dispatcher", Dispatcher.token)
+    exhausted_groups = _method_of("_dispatcher", Dispatcher.exhausted_groups)
+    set_members = _method_of("_dispatcher", Dispatcher.set_members)
+    release_member = _method_of("_dispatcher", Dispatcher.release)
+    set_policy = _method_of("_dispatcher", Dispatcher.set_policy)
+    apply_controls = _method_of("_dispatcher", Dispatcher.steer)
+    wants_letter = _method_of("_dispatcher", Dispatcher.wants)
+    charge_letters = _method_of("_dispatcher", Dispatcher.charge_letters)
+    dead_lettered = _method_of("_dispatcher", Dispatcher.dead_lettered)
+    expect_reader = _method_of("_dispatcher", Dispatcher.expect_reader)
+    hand_over = _method_of("_dispatcher", Dispatcher.hand_over)
+    hand_over_and_wait = _method_of("_dispatcher", Dispatcher.hand_over_and_wait)
 
     def __init__(
         self,
@@ -104,7 +150,7 @@ class Partition:
         self._acks = Acks(options.acks)
         self._clock = env.clock
         self.dedup_window_ms = options.dedup_window_ms
-        self.state = state
+        self._use_state(state)
         name = f"{identity.topic}/{identity.partition}"
         self.events = Fetcher(env.threads, identity.log_id, state, reads)
         self._log = log
@@ -118,7 +164,7 @@ class Partition:
         self.closed = trio.Event()  #: Set when the log is closed, after `stop`.
         self.counters = counters
         self._on_dead_letters = on_dead_letters
-        self.committer = Committer(
+        self._committer = Committer(
             env,
             log,
             state,
@@ -131,20 +177,20 @@ class Partition:
             name=name,
             replication=replication,
         )
-        self.dispatcher = Dispatcher(
+        self._dispatcher = Dispatcher(
             env,
             identity.partition,
             agenda=loop.senders,
             state=state,
             events=self.events,
-            committer=self.committer,
+            committer=self._committer,
             counters=counters,
             on_dead_letters=weakly(self._report_dead_letters),
             on_corruption=partial(step_down, replication),
         )
-        self.committer.on_fired = self.dispatcher.wake
-        self.withdrawals = Withdrawals(env.clock, state, self.committer, self.dispatcher)
-        save = self.committer.save_views
+        self._committer.on_fired = self._dispatcher.wake
+        self.withdrawals = Withdrawals(env.clock, state, self._committer, self._dispatcher)
+        save = self._committer.save_views
         self._indexer = upkeep(
             env, state, reads, options, loop, lock=log_lock, save=save, name=name
         )
@@ -152,7 +198,7 @@ class Partition:
             env.threads,
             log,
             state,
-            self.committer,
+            self._committer,
             events=self.events,
             counters=counters,
             limits=retention,
@@ -161,10 +207,21 @@ class Partition:
             name=name,
         )
 
+    def _use_state(self, state: PartitionState) -> None:
+        """Keep the state, and offer some of its views. A lookup of their stored rows needs `read`."""
+        self._state = state
+        self.groups = state.groups
+        self.times = state.times
+        self.timers = state.timers
+        self.outcomes = state.outcomes
+        self.outbox = state.outbox
+        self.producers = state.producers
+        self.kept = state.kept
+
     def __del__(self) -> None:
         """Free the parts, which refer to each other. Late requests may use them until now."""
         if self.closed.is_set():
-            self.dispatcher.dispose()
+            self._dispatcher.dispose()
 
     def _report_dead_letters(self, letters: Sequence[DeadLetter]) -> None:
         self._on_dead_letters(self, letters)
@@ -179,18 +236,94 @@ class Partition:
             LogFailed: the disk failed; the partition is unusable until a restart.
         """
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(unless_corrupt, self._replication, self.dispatcher.run)
+            nursery.start_soon(unless_corrupt, self._replication, self._dispatcher.run)
             nursery.start_soon(self._commit_until_stopped, nursery.cancel_scope)
             task_status.started()
 
     def begin_epoch(self, node_id: str, epoch: int, outcome: Outcome) -> None:
         """Record a new leader epoch in the log of a partition that has no other replicas."""
-        self.committer.submit(proposals.begin_epoch(node_id, epoch, outcome))
+        self._committer.submit(proposals.begin_epoch(node_id, epoch, outcome))
 
     @property
     def now_ms(self) -> int:
         """The node's time, unless that is behind the last record."""
-        return max(self._clock.now_ms(), self.committer.stamper.last_ms)
+        return max(self._clock.now_ms(), self._committer.stamper.last_ms)
+
+    @property
+    def last_record_ms(self) -> int:
+        """The time of the last record."""
+        return self._committer.stamper.last_ms
+
+    def reached_ms(self, now_ms: int) -> int:
+        """Return the time by which events have expired; see `Stamper.reached_ms`."""
+        return self._committer.stamper.reached_ms(now_ms)
+
+    @property
+    def first_position(self) -> int:
+        """The earliest position at which a group can start."""
+        return self._state.first_position
+
+    @property
+    def end_position(self) -> int:
+        """The position after the last deliverable event."""
+        return self._committer.end_position
+
+    @property
+    def end_offset(self) -> int:
+        """The offset after the last committed event."""
+        return self._committer.end_offset
+
+    @property
+    def applied_lsn(self) -> int:
+        """The LSN after the last record that the views reflect."""
+        return self._state.applied_lsn
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a write group is under way."""
+        return self._committer.is_writing
+
+    @property
+    def feature_level(self) -> int:
+        """The level whose records every replica can read."""
+        return self._committer.feature_level()
+
+    def use_metadata(self, feature_level: Callable[[], int], created_ms: int | None) -> None:
+        """Take the cluster's feature level, and the time of the topic's creation if it is known."""
+        self._committer.feature_level = feature_level
+        if created_ms is not None:
+            self._committer.stamper.created_ms = created_ms
+
+    def set_fork_id(self, fork_id: int) -> None:
+        """Make delivery tokens differ from those of other logs. Call before opening a group."""
+        self._dispatcher.fork_id = fork_id
+
+    def take_over(self, rules: GraceRules, logs_failures: Callable[[], bool]) -> None:
+        """Take over the deliveries of the previous leader."""
+        self._dispatcher.take_over(rules)
+        self._dispatcher.failures.is_enabled = logs_failures
+
+    def send_only_while(self, condition: Callable[[], bool]) -> None:
+        """Pause deliveries and replays while a condition is false; see `wake_readers`."""
+        self._dispatcher.may_send = condition
+
+    def may_send(self) -> bool:
+        """Tell whether events may be sent to clients now."""
+        return self._dispatcher.may_send()
+
+    def wake_readers(self) -> None:
+        """Let deliveries and replays look for work again."""
+        self._dispatcher.wake()
+        for replay in list(self._committer.listeners):
+            replay()
+
+    def in_memory(self, due: Due) -> list[Slice] | None:
+        """Return fired events, unless that needs a disk read."""
+        return self._dispatcher.in_memory(due)
+
+    def expire(self, group: Group, runs: list[Run], expires_ms: int) -> None:
+        """End a group's deliveries of events that have expired."""
+        self._dispatcher.sender.expirer.end(group, runs, expires_ms)
 
     @property
     def log_bytes(self) -> int:
@@ -210,17 +343,17 @@ class Partition:
         self._acks = Acks(options.acks)
         self.dedup_window_ms = options.dedup_window_ms
         limits = Limits(self.id.topic, options.max_delay_ms, options.max_pending)
-        self.committer.reconfigure(options, limits)
+        self._committer.reconfigure(options, limits)
         self.trimmer.reconfigure(retention, options.dedup_window_ms)
 
     def stop(self) -> None:
         """Begin a clean shutdown: finish queued writes, write a checkpoint and close the log."""
         if self._replication is None:
-            self.dispatcher.hand_over()
+            self._dispatcher.hand_over()
         self._stopping = True
         self.trimmer.stop()
-        self.dispatcher.stop()
-        self.committer.stop()
+        self._dispatcher.stop()
+        self._committer.stop()
 
     def depose(self, error: ChronosError) -> None:
         """Step down as partition leader, and fail all waiting requests with `error`.
@@ -229,8 +362,8 @@ class Partition:
         """
         self._stopping = True
         self.trimmer.stop()
-        self.dispatcher.stop()
-        self.committer.depose(error)
+        self._dispatcher.stop()
+        self._committer.depose(error)
 
     def publish(
         self,
@@ -260,7 +393,7 @@ class Partition:
         on_outcome = partial(self._published, outcome)
         try:
             wanted = self._acks if acks is None else Acks(acks)
-            self.committer.submit(
+            self._committer.submit(
                 ReplaceProposal(batch, on_outcome, wanted, token, elsewhere)
                 if token
                 else PublishProposal(batch, on_outcome, wanted)
@@ -280,7 +413,7 @@ class Partition:
             raise self._too_large(nbytes)
 
         acks, counted = max(self._acks, Acks.QUORUM), partial(self._published, outcome)
-        self.committer.submit(ProduceProposal(effects, sequenced, counted, acks))
+        self._committer.submit(ProduceProposal(effects, sequenced, counted, acks))
 
     def _published(self, outcome: PublishOutcome, placement: Placement | ChronosError) -> None:
         self.counters.record_outcome(placement)
@@ -302,7 +435,7 @@ class Partition:
         self, transaction: Transaction, outcome: Callable[[CommitResult | ChronosError], None]
     ) -> None:
         """Commit a transaction, and call `outcome`. Raises Overloaded or NotLeader."""
-        self.committer.submit(
+        self._committer.submit(
             CommitProposal(self._name, self.transaction_bytes, transaction, outcome)
         )
 
@@ -313,7 +446,7 @@ class Partition:
         outcome: Callable[[Serial | ChronosError], None],
     ) -> None:
         """Apply effects from another partition's outbox. Raises Overloaded or NotLeader."""
-        self.committer.submit(
+        self._committer.submit(
             ReceiveProposal(self._name, self.transaction_bytes, source, entries, outcome)
         )
 
@@ -323,17 +456,17 @@ class Partition:
 
     def create_group(self, name: str, start: str | int, outcome: Outcome) -> None:
         """Create a group at "earliest", "latest" or a time in ms, unless it already exists."""
-        if name in self.state.groups:
+        if name in self._state.groups:
             outcome(None)
         else:
             position = self.start_position(start)
-            self.committer.submit(proposals.create_group(name, position, outcome))
+            self._committer.submit(proposals.create_group(name, position, outcome))
             self._begin_roster(name)
 
     def _begin_roster(self, name: str) -> None:
         """Give a new or reset group an empty roster. Without any, its leases count as unknown."""
-        if self.dispatcher.grace_rules.is_enabled():
-            self.committer.submit(proposals.roster(None, RosterChange(name), ignore))
+        if self._dispatcher.grace_rules.is_enabled():
+            self._committer.submit(proposals.roster(None, RosterChange(name), ignore))
 
     def reset_group(self, name: str, position: int, outcome: Outcome) -> None:
         """Move a consumer group's cursor to `position`, a sequence number in delivery order.
@@ -343,35 +476,35 @@ class Partition:
 
         def reset(error: ChronosError | None) -> None:
             if error is None:
-                if self.dispatcher.has_deliveries(name):
+                if self._dispatcher.has_deliveries(name):
                     self.withdrawals.lose_leases(name)
-                self.dispatcher.renew_group(name)
+                self._dispatcher.renew_group(name)
             outcome(error)
 
-        self.committer.submit(proposals.reset_group(name, position, reset))
+        self._committer.submit(proposals.reset_group(name, position, reset))
         self._begin_roster(name)
 
     def end_group(self, name: str, outcome: Outcome) -> None:
         """Delete a group that has no members."""
 
         def ended(error: ChronosError | None) -> None:
-            position = self.dispatcher.close_group(name) if error is None else None
+            position = self._dispatcher.close_group(name) if error is None else None
             if position is not None:
                 self._recreate_group(name, position)
             outcome(error)
 
-        self.committer.submit(proposals.end_group(name, ended))
+        self._committer.submit(proposals.end_group(name, ended))
 
     def _recreate_group(self, name: str, position: int) -> None:
         """Recreate a group that a member joined while its deletion was being replicated."""
 
         def begun(error: ChronosError | None) -> None:
             # A repeated deletion recreates the group again, which must not repeat deliveries.
-            if error is None and self.dispatcher.is_stale(name):
-                self.dispatcher.renew_group(name)
+            if error is None and self._dispatcher.is_stale(name):
+                self._dispatcher.renew_group(name)
 
         with suppress(Overloaded, NotLeader):  # The members have to rejoin anyway.
-            self.committer.submit(proposals.create_group(name, position, begun))
+            self._committer.submit(proposals.create_group(name, position, begun))
 
     def start_position(self, start: str | int) -> int:
         """Return the delivery sequence number at which a consumer group should start.
@@ -379,20 +512,20 @@ class Partition:
         `start` is "earliest", "latest" or a timestamp in ms. A timestamp selects the first event
         that became deliverable at or after that time.
         """
-        end = self.committer.end_position
+        end = self._committer.end_position
         if isinstance(start, str):
-            return self.state.first_position if start == "earliest" else end
-        start = self.state.times.to_log(start)
-        if (kept := self.state.kept.first_since(start)) is not None:
+            return self._state.first_position if start == "earliest" else end
+        start = self._state.times.to_log(start)
+        if (kept := self._state.kept.first_since(start)) is not None:
             return kept[0]
         record = first_since(self._log, start)
         if record is None:
             return end
-        return max(self.state.first_position, min(record.position, end))
+        return max(self._state.first_position, min(record.position, end))
 
     def history(self) -> History:
-        """Return read access to the committed log, for replays."""
-        return History(self._log, self.events, self.committer, self.state)
+        """Return read access to the committed log and its views, for replays and reports."""
+        return History(self._log, self.events, self._committer, self._state)
 
     async def read(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call a function that reads the views, such as `find`, without freezing the event loop.
@@ -406,14 +539,36 @@ class Partition:
         if self._stopping:
             raise Overloaded(f"topic {self.id.topic!r} stopped here during a read; try again")
 
+    async def offsets_of(self, ids: Sequence[bytes]) -> list[int | None]:
+        """Return the offset of the event that holds each id, inside the dedup window."""
+        return await self.read(self._state.dedup.find, ids) or [None] * len(ids)
+
+    def is_id_reserved(self, offset: int) -> bool:
+        """Tell whether an event is pending, or was published inside the dedup window."""
+        return self._state.dedup.is_reserved(offset)
+
+    async def may_have_replaced(self, ids: Sequence[bytes]) -> bool:
+        """Tell whether one of the ids may have belonged to an earlier event, too."""
+        if not ids or not self._state.receipts.is_used:  # Every replacement leaves a receipt.
+            return False
+        return await self.read(self._state.dedup.find, ids) is not None
+
+    async def firing(self, offset: int) -> Firing | None:
+        """Find where an event fired. Return None if that record is deleted."""
+        return await self.events.firing(offset, self.end_position)
+
+    def receipt(self, token: bytes) -> int | None:
+        """Return what the request with this token left for its repetition. Call through `read`."""
+        return self._state.receipts.get(token)
+
     def find(self, message_id: bytes) -> Found | None:
         """Look up the event with this id, inside the dedup window. An erased one is not found."""
-        known = self.state.dedup.find([message_id])
-        if known is None or known[0] is None or not self.state.may_show(known[0]):
+        known = self._state.dedup.find([message_id])
+        if known is None or known[0] is None or not self._state.may_show(known[0]):
             return None
         offset = known[0]
         return Found(
-            event_state(self.state.timers, offset), offset, self.state.timers.due_of(offset)
+            event_state(self._state.timers, offset), offset, self._state.timers.due_of(offset)
         )
 
     def change(
@@ -428,29 +583,29 @@ class Partition:
         Raises:
             Overloaded: the node is stopping.
         """
-        self.committer.submit(ChangeProposal(message_id, due_ms, outcome, key))
+        self._committer.submit(ChangeProposal(message_id, due_ms, outcome, key))
 
-    def hasten(self, name: str, rows: RetryRows, outcome: Outcome) -> None:
+    def retry_now(self, name: str, rows: RetryRows, outcome: Outcome) -> None:
         """Give a group's waiting retries new due times. Raises Overloaded or NotLeader."""
-        saved = self.state.groups[name]
+        saved = self._state.groups[name]
 
         def written(error: ChronosError | None) -> None:
-            if error is None and self.state.groups.get(name) is saved:
+            if error is None and self._state.groups.get(name) is saved:
                 self.counters.retried -= len(rows)  # The record has just counted as failures.
-                if (queue := self.dispatcher.queue(name)) is not None:
+                if (queue := self._dispatcher.queue(name)) is not None:
                     queue.reschedule(rows)
-                    self.dispatcher.wake()
+                    self._dispatcher.wake()
             outcome(error)
 
-        self.committer.submit(proposals.retry(name, saved, rows, written))
+        self._committer.submit(proposals.retry(name, saved, rows, written))
 
     async def _commit_until_stopped(self, scope: trio.CancelScope) -> None:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._indexer.run)
-            await self.committer.run()
+            await self._committer.run()
             nursery.cancel_scope.cancel()
         self.events.close()
-        self.state.outbox.on_added = lambda _target: None
+        self._state.outbox.on_added = lambda _target: None
         async with self.trimmer.passing, self.log_lock, self._closing.logs:
             with trio.CancelScope(shield=True):
                 await self._threads.run(self._log.close)

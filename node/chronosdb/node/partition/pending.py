@@ -107,7 +107,7 @@ async def cancel(
     cancel_id: str | None,
 ) -> Cancelled:
     """Cancel one `page` of events."""
-    has_receipts = partition.committer.feature_level() >= FeatureLevel.V4
+    has_receipts = partition.feature_level >= FeatureLevel.V4
     has_id = has_receipts and cancel_id is not None
     is_repeat = has_receipts and after is None and await _repeats_key(partition, wanted)
     found = await page(partition, wanted, after, limit)
@@ -120,14 +120,14 @@ async def cancel(
         cancel_id=cancel_id if has_id else None,
         repeated_key=wanted.key if is_repeat else None,
     )
-    count: int = await await_callback(lambda done: partition.committer.submit(proposal(done)))
+    count: int = await await_callback(lambda done: partition.submit(proposal(done)))
     return Cancelled(count, found.next, has_id)
 
 
 async def _repeats_key(partition: Partition, wanted: Range) -> bool:
     """Tell whether a range is all of a key's events, and some of those may be cancelled."""
     is_whole = wanted.start_ms <= MIN_TIME_MS and wanted.end_ms > MAX_TIME_MS
-    if wanted.key is None or not is_whole or not len(partition.state.timers.cancelled):
+    if wanted.key is None or not is_whole or not len(partition.timers.cancelled):
         return False
     found = await partition.events.with_key(wanted.key)
     if found is None or found.size == FOUND_MAX:
@@ -153,7 +153,7 @@ class _Scan:
         """
         if self._next_ms is None or self._next_ms >= self._end_ms:
             return None
-        state, events = self._partition.state, self._partition.events
+        state, events = self._partition.history().state, self._partition.events
         for _ in range(_ATTEMPTS):
             view, lsn = state.timers.view(self._next_ms, self._end_ms), state.applied_lsn
             portion = await events.in_thread(partial(view.first, self._step, self._parts_max))
@@ -168,7 +168,7 @@ class _KeyScan:
     """Lists in order the pending events of a time range that the key index names."""
 
     def __init__(self, partition: Partition, rows: Due, step: int) -> None:
-        self._timers = partition.state.timers
+        self._timers = partition.timers
         self._rows = rows
         self._step = step
 
@@ -180,7 +180,7 @@ class _KeyScan:
         found = None if wanted.key is None else await partition.events.with_key(wanted.key)
         if found is None or found.size == FOUND_MAX:
             return None
-        timers, parts = partition.state.timers, []
+        timers, parts = partition.timers, []
         for at in range(0, found.size, _STEP_MAX):
             if at:
                 await trio.lowlevel.checkpoint()

@@ -187,9 +187,7 @@ class Leadership(Replication, LeaderEpoch):
     def lease_changed(self) -> None:
         """Wake deliveries and replays, which pause while the node has no lease."""
         if self._partition is not None:
-            self._partition.dispatcher.wake()
-            for replay in list(self._partition.committer.listeners):
-                replay()
+            self._partition.wake_readers()
 
     async def transfer_leadership(self, to: str) -> bool:
         """Pause writes until follower `to` has caught up, and return whether it did.
@@ -203,12 +201,12 @@ class Leadership(Replication, LeaderEpoch):
             # No writes to pause yet; do not wait for the initial apply, which can take minutes.
             return self._isr.has(to, self.log.end_lsn)
         with trio.move_on_after(_HANDOVER_S):
-            await partition.dispatcher.hand_over_and_wait()
-        partition.committer.pause(True)
+            await partition.hand_over_and_wait()
+        partition.pause_writes(True)
         caught_up = False
         try:
             with trio.move_on_after(_TRANSFER_S):
-                while partition.committer.is_writing or not self._isr.has(to, self.log.end_lsn):
+                while partition.is_writing or not self._isr.has(to, self.log.end_lsn):
                     if self._error is not None:
                         return False
                     await trio.sleep(_POLL_S)
@@ -217,7 +215,7 @@ class Leadership(Replication, LeaderEpoch):
         finally:
             # Also runs when a local caller is cancelled: nothing else would resume writes.
             if not caught_up:
-                partition.committer.pause(False)
+                partition.pause_writes(False)
         return caught_up
 
     async def _resume_after_transfer(self) -> None:
@@ -226,7 +224,7 @@ class Leadership(Replication, LeaderEpoch):
             await self._transfer_prepared.wait()
             await trio.sleep(_TRANSFER_S)
             if self._partition is not None:
-                self._partition.committer.pause(False)
+                self._partition.pause_writes(False)
 
     def stop(self) -> None:
         """Stop leading gracefully, after the queued writes have finished."""
@@ -234,7 +232,7 @@ class Leadership(Replication, LeaderEpoch):
             self.depose("the node is shutting down")
         else:
             if not self._followers:  # Followers may have stopped too, and the write would hang.
-                self._partition.dispatcher.hand_over()
+                self._partition.hand_over()
             self._partition.stop()
 
     def _end(self) -> None:
@@ -289,7 +287,7 @@ class Leadership(Replication, LeaderEpoch):
 
     async def _serve(self) -> None:
         self._partition = partition = self._plan.serve(self._opened, self)
-        partition.dispatcher.may_send = lambda: self._context.lease.held
+        partition.send_only_while(lambda: self._context.lease.held)
         await self._context.hooks.on_opened(partition)
         async with trio.open_nursery() as nursery:
             await nursery.start(partition.serve)
@@ -400,7 +398,7 @@ class Leadership(Replication, LeaderEpoch):
         if self._partition is None:
             self._moved.set()
         else:
-            self._partition.committer.replicated()
+            self._partition.replicated()
 
     def _update_followers(self) -> None:
         """Start and stop tracking followers to match the partition's current replicas.

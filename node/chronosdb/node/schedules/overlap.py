@@ -123,7 +123,7 @@ class _Search:
             return ""
         if found.state is EventState.PENDING:
             return "is not due yet"
-        groups, end = partition.state.groups, partition.committer.end_position
+        groups, end = partition.groups, partition.end_position
         if groups and all(group.cursor.low >= end for group in groups.values()):
             return ""
         try:
@@ -134,7 +134,7 @@ class _Search:
             raise Overloaded(f"cannot read the previous run of a schedule: {error}") from error
 
     async def _why_unsettled(self, found: Found, until_ms: float) -> str:
-        partition, groups = self._partition, self._partition.state.groups
+        partition, groups = self._partition, self._partition.groups
         event = await partition.events.one(found.offset)
         batch, row = event.stored.batch, event.start
         due_ms = batch.due[row] if found.moved_ms is None else found.moved_ms
@@ -144,13 +144,13 @@ class _Search:
             return "" if expired or position is None else "waits for a first group"
         for name, group in groups.items():
             # An expired event stays unsettled until the group has a member again.
-            progress = partition.dispatcher.progress(name) if expired else None
+            progress = partition.progress(name) if expired else None
             if not group.cursor.is_settled(position) and (progress is None or progress.leased):
                 return f"is unfinished in group {name!r}"
         return ""
 
     async def _position(self, offset: int, fired_from_ms: int) -> int | None:
-        events, end = self._partition.events, self._partition.committer.end_position
+        events, end = self._partition.events, self._partition.end_position
         start = self._fired_since(fired_from_ms)
         while offset not in self._positions and start < end:
             read = partial(events.reader().fired, [(start, min(end, start + _SCAN))])

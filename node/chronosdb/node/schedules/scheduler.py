@@ -179,7 +179,7 @@ class Scheduler:
         view = self._metadata.view
         topic = view.topics.get(partition.id.topic)
         # A missing topic was just deleted, and the partition will be too.
-        if topic is None or not (partition.committer.end_offset and view.schedules):
+        if topic is None or not (partition.end_offset and view.schedules):
             return
         now_ms = await _last_published_ms(partition, self._env.clock.now_ms())
         plans = [p for p in await self._agenda.near(now_ms) if p.info.topic == topic.name]
@@ -189,7 +189,8 @@ class Scheduler:
                 for i in map(job.plan.message_id, job.occurrences)
                 if job.plan.partition_of(i, topic.partitions) == partition.id.partition
             ]
-            offsets = await patiently(partition.state.dedup.find, here) or [None] * len(here)
+            dedup = partition.history().state.dedup
+            offsets = await patiently(dedup.find, here) or [None] * len(here)
             for message_id, offset in zip(here, offsets, strict=True):
                 if offset is not None:
                     self._sender.remember(message_id)
@@ -348,7 +349,7 @@ async def _last_published_ms(partition: Partition, now_ms: int) -> int:
     present could block the node for minutes after a long outage.
     """
     try:
-        last = await partition.events.one(partition.committer.end_offset - 1)
+        last = await partition.events.one(partition.end_offset - 1)
     except WalError:
         return now_ms
     return min(now_ms, last.stored.published_at(last.start) + _SKEW_MS)

@@ -40,7 +40,8 @@ class StandaloneTarget:
         self.identity = partition.id
         self.log_lock = partition.log_lock
         self._partition = partition
-        self._opened = OpenReplica(partition.history().log, partition.state, partition.state.epochs)
+        history = partition.history()
+        self._opened = OpenReplica(history.log, history.state, history.state.epochs)
 
     @property
     def opened(self) -> OpenReplica | None:

@@ -110,7 +110,7 @@ async def test_the_requests_of_one_write_group_see_each_other(clock):
         async def collect(request):
             codes.append(await request())
 
-        committer = partition_of(node, LOG).committer
+        committer = partition_of(node, LOG)._committer
         committer.pause(True)
         async with trio.open_nursery() as nursery:
             for request in (new.init, old.end):
@@ -146,12 +146,12 @@ async def test_successors_wait_until_a_commit_is_visible(clock):
         await old.send_offset(7, member := await Member.connect(node))
         assert await values(node, 1) == []
         slow = node.node.service._backend.broker.partition("t", 1)
-        slow.committer.pause(True)
+        slow.pause_writes(True)
         assert not await old.end()
         new = Producer(await RawKafka.connect(node))
         assert await new.init() is ErrorCode.concurrent_transactions
         assert (await member.committed(), await stable_offset(node)) == ((7, "m"), UNSTABLE)
-        slow.committer.pause(False)
+        slow.pause_writes(False)
         await trio.sleep(2)
         assert (await new.init(), await stable_offset(node)) == (0, 7)
         assert await values(node, 1) == [b"state"]
@@ -163,7 +163,7 @@ async def test_a_member_that_loses_its_partitions_meanwhile_cannot_add_offsets(c
         assert not await producer.send_offset(1, follower)
         assert not await producer.end()
         await producer.begin()
-        committer, second = partition_of(node, LOG).committer, await Member.connect(node)
+        committer, second = partition_of(node, LOG)._committer, await Member.connect(node)
         second.id = follower.id
         row = {"topics": [{"name": "t", "partitions": [{"committed_offset": 2}]}]}
         committer.pause(True)
@@ -217,7 +217,7 @@ async def test_a_deleted_topic_gets_dead_letters_and_a_deleted_group_no_offset(c
         await producer.send_offset(1, member := await Member.connect(node))
         await db.delete_group("t", "g")
         await producer.end()
-        assert (await values(node), partition_of(node, "t").state.groups) == ([b"a"], {})
+        assert (await values(node), partition_of(node, "t").groups) == ([b"a"], {})
         await producer.write(b"b")
         await producer.send_offset(2, member)
         await db.delete_topic("t")

@@ -87,14 +87,12 @@ class FiredLog:
         """The committed positions that retention has not released."""
         partition = self._partition
         epoch = self.topic.epochs[partition.id.partition]
-        return PositionRange(
-            partition.state.first_position, partition.committer.end_position, epoch
-        )
+        return PositionRange(partition.first_position, partition.end_position, epoch)
 
     @property
     def lowest(self) -> int:
         """The lowest position to read from. As in Kafka, compaction alone does not raise it."""
-        state = self._partition.state
+        state = self._partition.history().state
         return state.deleted_below if state.kept else state.first_position
 
     @property
@@ -109,20 +107,20 @@ class FiredLog:
 
     def has_changed(self, position: int) -> bool:
         """Tell whether an event has fired at `position`, or this node has stopped leading."""
-        return self._partition.committer.end_position > position or self._partition.stopping
+        return self._partition.end_position > position or self._partition.stopping
 
     def follow(self, listener: Callable[[], None]) -> Callable[[], None]:
         """Call `listener` after every commit, until the returned function is called."""
-        self._partition.dispatcher.expect_reader()
+        self._partition.expect_reader()
         return self._partition.history().follow(listener)
 
     async def read(self, position: int, nbytes: int, now_ms: int) -> FiredEvents:
         """Read about `nbytes` bytes of events, and at least one position. Raises ChronosError."""
         partition = self._partition
         # No group has an empty name, so dead letters that are retried for one group stay hidden.
-        visible = GroupFilter("", partition.committer.stamper.reached_ms(now_ms), now_ms)
+        visible = GroupFilter("", partition.reached_ms(now_ms), now_ms)
         try:
-            if position < partition.state.kept.end:
+            if position < partition.kept.end:
                 return await self._read_compacted(position, nbytes, visible)
             due, slices = await self._read(position, nbytes)
             pieces = visible.pieces(slices)
@@ -139,17 +137,17 @@ class FiredLog:
         times = fire_times(events.cached.fire, position, stop)
         if times is None:
             times = await events.in_thread(partial(events.reader().fire_times, position, stop))
-        if position < self._partition.state.kept.end:
+        if position < self._partition.kept.end:
             raise OutOfRange(f"position {position} has just been compacted")
-        to_clock = self._partition.state.times.to_clock
+        to_clock = self._partition.times.to_clock
         return [(at - position, to_clock(fired_ms)) for at, fired_ms in times]
 
     async def _read(self, position: int, nbytes: int) -> tuple[Due, list[Slice]]:
-        events, end = self._partition.events, self._partition.committer.end_position
+        events, end = self._partition.events, self._partition.end_position
         if (
             end - position <= _TAIL
             and (due := events.cached.fired([(position, end)])).size
-            and (slices := self._partition.dispatcher.in_memory(due))
+            and (slices := self._partition.in_memory(due))
         ):
             return due, events.shown(due.offsets, slices)
         due, pages = await events.at_positions([(position, end)], nbytes, skip_lost=True)
@@ -158,7 +156,7 @@ class FiredLog:
     async def _read_compacted(
         self, position: int, nbytes: int, visible: GroupFilter
     ) -> FiredEvents:
-        events, kept = self._partition.events, self._partition.state.kept
+        events, kept = self._partition.events, self._partition.kept
         first = min(kept.positions.following(position, 1), default=position)
         if (found := await events.in_thread(partial(kept.read, first))) is None:
             raise OutOfRange(f"position {position} has just been deleted")
@@ -175,7 +173,7 @@ class FiredLog:
         span = places[visible.done] if visible.done < len(places) else stop - position
         times: list[tuple[int, int]] = []
         if self.uses_fire_time:
-            fired = self._partition.state.times.all_to_clock(rows.fired_ms)
+            fired = self._partition.times.all_to_clock(rows.fired_ms)
             for at, fired_ms in zip(places[: visible.done], fired.tolist(), strict=False):
                 if not times or times[-1][1] != fired_ms:
                     times.append((at if times else 0, fired_ms))
@@ -185,10 +183,10 @@ class FiredLog:
     async def fired_since(self, time_ms: int) -> int:
         """Return the position of the first event that fired at or after `time_ms`, or the end."""
         log, (start, end, _) = self._partition.history().log, self.positions
-        log_ms = self._partition.state.times.to_log(time_ms)
+        log_ms = self._partition.times.to_log(time_ms)
 
         def find() -> int:
-            if (kept := self._partition.state.kept.first_since(log_ms)) is not None:
+            if (kept := self._partition.kept.first_since(log_ms)) is not None:
                 return kept[0]
             record = first_since(log, log_ms)
             return end if record is None else record.position

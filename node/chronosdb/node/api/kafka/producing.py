@@ -61,7 +61,7 @@ async def first_position(partition: Partition, offset: int, count: int) -> int |
 
     Return None unless they fired together and in offset order, starting with the one at `offset`.
     """
-    pending, end = partition.state.timers.pending, partition.committer.end_position
+    pending, end = partition.timers.pending, partition.end_position
     if offset in pending or offset + count - 1 in pending:
         return None
 

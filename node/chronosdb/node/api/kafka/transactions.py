@@ -81,7 +81,7 @@ class KafkaTransactions:
 
     def watch(self, leader: Partition) -> None:
         """Enforce the timeouts of a partition's open transactions."""
-        if leader.state.producers.open:
+        if leader.producers.open:
             self._watched[leader] = None
             self._wake.set()
 
@@ -92,7 +92,7 @@ class KafkaTransactions:
             while self._watched:
                 await trio.sleep(_TIMEOUT_CHECK_S)
                 for leader in list(self._watched):
-                    if leader.stopping or not leader.state.producers.open:
+                    if leader.stopping or not leader.producers.open:
                         del self._watched[leader]
                     else:
                         with suppress(ChronosError):  # The next check tries again.
@@ -225,14 +225,14 @@ class KafkaTransactions:
         async def abort(key: bytes) -> None:
             await _write(leader, partial(producers.time_out, key=key, spare_id=self._new_id()))
 
-        now_ms, states = self._env.clock.now_ms(), leader.state.producers.open
+        now_ms, states = self._env.clock.now_ms(), leader.producers.open
         if overdue := [key for key, one in states.items() if producers.is_overdue(one, now_ms)]:
             await run_each(overdue, abort, _CONCURRENT)
             logger.info("aborted %d Kafka transactions that exceeded their timeout", len(overdue))
 
     async def _flush(self, leader: Partition, key: bytes) -> bool:
         """Wait briefly for a producer's committed transactions; return whether all are visible."""
-        own = [one for one in leader.state.producers.released() if one.key == key]
+        own = [one for one in leader.producers.released() if one.key == key]
         with trio.move_on_after(_FLUSH_S):
             await self._broker.relay.flush(leader, {log: None for t in own for log, _ in t.last})
         return all(self._is_visible(leader, one) for one in own)
@@ -242,7 +242,7 @@ class KafkaTransactions:
 
     async def _find_unstable(self, leader: Partition, request: k.FindUnstable) -> k.Unstable:
         """Count an offset until its whole transaction is visible: its reader may restore state."""
-        view = leader.state.producers
+        view = leader.producers
         offsets: list[Iterable[tuple[str, m.LogName]]] = [h.offsets for h in view.held.values()]
         offsets += (one.offsets for one in view.released() if not self._is_visible(leader, one))
         wanted = request.group, request.consumed
@@ -310,7 +310,7 @@ async def _write(
             then()
             outcome(error)
 
-        leader.committer.submit(WriteProposal(decide, decided, nbytes, sheddable=True))
+        leader.submit(WriteProposal(decide, decided, nbytes, sheddable=True))
 
     await await_callback_in_time(submit)
 

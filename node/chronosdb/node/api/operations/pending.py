@@ -112,7 +112,7 @@ async def _read_page(partition: Partition, page: Page, page_bytes: int) -> m.Pen
     return m.PendingPage(
         NO_REQUEST,
         memoryview(offsets.tobytes()),
-        partition.state.times.column_to_clock(b"".join(published)),
+        partition.times.column_to_clock(b"".join(published)),
         memoryview(builder.build(due_ms.tobytes()) if count else b""),
         (int(due_ms[-1]), int(offsets[-1])) if cut else page.next,
     )

@@ -94,8 +94,8 @@ class PositionOperations(BaseSession):
         """
         require_level(self._backend.metadata.view, FeatureLevel.V2, "deleting records")
         leader = await self._numbered(topic, partition)
-        await leader.trimmer.delete_before(min(position, leader.committer.end_position))
-        return leader.state.first_position
+        await leader.trimmer.delete_before(min(position, leader.end_position))
+        return leader.first_position
 
     @operation(Action.DESCRIBE, on_session, _Names)
     async def log_sizes(self) -> dict[tuple[str, int], int]:

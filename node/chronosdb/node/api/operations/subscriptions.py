@@ -272,7 +272,7 @@ class SubscriptionOperations(BaseSession):
             self._backend.consumers.leave(member, orderly=True)
 
     def _group(self, member: Subscription, partition: int) -> Group:
-        return self._broker.partition(member.topic, partition).dispatcher.group(member.group)
+        return self._broker.partition(member.topic, partition).group(member.group)
 
 
 async def _succeeded(result: Future[ChronosError | None]) -> None:

@@ -55,17 +55,17 @@ class TransactionOperations(BaseSession):
         runs = [(start, stop) for start, stop, _ in held]
         member = None if subscription is None else self._subscriptions.get(subscription)
         leader = await self._partition(topic, partition)
-        opened = leader.dispatcher.opened(group)
+        opened = leader.opened_group(group)
         if opened and member and (member.topic, member.group) == (topic, group):
             for start, stop, attempt in held:
                 opened.resume(member, [(start, stop)], attempt, since_ms)
 
         def are_leased() -> bool:
-            own = leader.dispatcher.opened(group)
+            own = leader.opened_group(group)
             return member is not None and own is not None and own.holds(member, held, since_ms)
 
         def settled() -> None:
-            leader.dispatcher.group(group).transacted(runs)
+            leader.group(group).transacted(runs)
 
         inputs = Inputs(group, runs, are_leased, settled)
         return await self._backend.transactions.commit(leader, token, inputs, effects)

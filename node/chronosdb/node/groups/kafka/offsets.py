@@ -97,7 +97,7 @@ class OffsetStore:
     async def accepts(self, leader: Partition, group: str) -> bool:
         """Tell whether a group still exists to take an offset. Raises ChronosError while it is locked."""
         topic = leader.id.topic
-        if not self._fanout.standalone and group not in leader.state.groups:
+        if not self._fanout.standalone and group not in leader.groups:
             await self._metadata.read()
         exists = await self._exists(topic, group)
         self._consumers.check_unlocked((topic, group))
@@ -146,7 +146,7 @@ class OffsetStore:
     async def _serve_write(self, peer: str, message: f.WriteOffsets) -> f.OffsetsReply:
         topic, group = message.topic, message.group
         led = await self._led(topic, message.offsets)
-        if not self._fanout.standalone and any(group not in p.state.groups for p in led):
+        if not self._fanout.standalone and any(group not in p.groups for p in led):
             # The cursor of a group that was just deleted would block retention unseen.
             await self._metadata.read()
         info = self._metadata.view.groups.get((topic, group))
@@ -156,9 +156,7 @@ class OffsetStore:
         writes = [Future[ChronosError | None]() for _ in led]
         for partition, write in zip(led, writes, strict=True):
             offset = message.offsets[partition.id.partition]
-            partition.committer.submit(
-                commit_offset(group, offset.position, offset.metadata, write.set)
-            )
+            partition.submit(commit_offset(group, offset.position, offset.metadata, write.set))
         for write in writes:
             if (error := await write.get()) is not None:
                 raise error
@@ -176,7 +174,7 @@ class OffsetStore:
 def _stored_offsets(partitions: list[Partition], group: str) -> f.OffsetsReply:
     offsets = {}
     for partition in partitions:
-        state = partition.state.groups.get(group)
+        state = partition.groups.get(group)
         offset = f.Offset() if state is None else f.Offset(state.cursor.low, state.metadata)
         offsets[partition.id.partition] = offset
     return f.OffsetsReply(offsets)
