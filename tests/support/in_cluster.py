@@ -5,55 +5,25 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Sequence
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from dataclasses import replace
-from typing import Any, cast, final
+from typing import Any, final
 
 import anyio.abc
 import trio
 from trio.testing import MockClock
 
-from chronosdb.client import Client, connect
-from chronosdb.client.runtime.seams import Seams
+from chronosdb.client import Client
 from chronosdb.node.app.clustered import ClusterMode
 from chronosdb.node.configuration.config import Address
-from chronosdb.node.runtime.environment import Environment, Listeners
+from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, TopicInfo
 from chronosdb.testing.machine import Machine
-from chronosdb.testing.network import AnyioStream, MemoryListener, MemoryStream, stream_pair
+from chronosdb.testing.network import AnyioStream
 from tests.support.in_process import START_MS
-from tests.support.memory_network import Line, MemoryHosts
+from tests.support.machines import SECRET, Machines, connect_library
 from tests.support.raw_client import RawClient
 from tests.support.seeded_trio import schedule_by
 
 _CLIENTS, _PEERS = 9000, 9001
-
-
-@final
-class Interface:
-    """One machine's interface to the in-memory network."""
-
-    def __init__(self, hosts: MemoryHosts, name: str) -> None:
-        self._hosts = hosts
-        self._name = name
-
-    async def listen(self, host: str, port: int) -> Listeners:
-        assert host == self._name
-        await trio.lowlevel.checkpoint()
-        listener = self._hosts.listeners[f"{host}:{port}"] = MemoryListener()
-        return [listener]
-
-    async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        await self._hosts.passage(self._name, host)
-        await self._hosts.passage(host, self._name)
-        listener = self._hosts.listeners.get(f"{host}:{port}")
-        ours, theirs = stream_pair()
-        if listener is None:
-            raise ConnectionRefusedError(f"no listener at {host}:{port}")
-        try:
-            line = Line(theirs, self._hosts, host, self._name)
-            await listener.queue.send(cast("MemoryStream", line))
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
-            raise ConnectionRefusedError(f"listener closed at {host}:{port}") from None
-        return Line(ours, self._hosts, self._name, host)
 
 
 class Node(Machine):
@@ -65,7 +35,7 @@ class Node(Machine):
         self.hosts = cluster.hosts
 
     def environment(self) -> Environment:
-        return replace(super().environment(), network=Interface(self.hosts, self.name))
+        return replace(super().environment(), network=self.hosts.at(self.name))
 
     @property
     def mode(self) -> ClusterMode:
@@ -84,24 +54,22 @@ class Node(Machine):
         return client
 
     async def dial(self) -> trio.abc.HalfCloseableStream:
-        return await Interface(self.hosts, "client").open_stream(self.name, _CLIENTS)
+        return await self.hosts.at("client").open_stream(self.name, _CLIENTS)
 
     async def kill(self) -> None:
         """Simulate a power failure, which also breaks the node's connections."""
         await self.crash()
-        for port in (_CLIENTS, _PEERS):
-            self.hosts.listeners.pop(f"{self.name}:{port}", None)
+        self.hosts.close_ports(self.name)
 
 
 @final
-class Cluster:
+class Cluster(Machines):
     """The nodes of a test cluster and their network."""
 
     def __init__(
         self, nursery: trio.Nursery, names: Sequence[str], seed: int, settings: dict[str, Any]
     ) -> None:
-        self.nursery = nursery
-        self.hosts = MemoryHosts()
+        super().__init__(nursery, seed)
         voters = tuple((name, Address(name, _PEERS)) for name in names)
         self.nodes = {
             name: Node(
@@ -121,14 +89,7 @@ class Cluster:
             for number, name in enumerate(names)
         }
         for node in self.nodes.values():
-            node.disk.write_file_atomic("/secret", b"the secret of the tests")
-
-    def __getitem__(self, name: str) -> Node:
-        return self.nodes[name]
-
-    @property
-    def running(self) -> list[Node]:
-        return [node for node in self.nodes.values() if node.serves]
+            node.disk.write_file_atomic("/secret", SECRET)
 
     @property
     def any(self) -> Node:
@@ -173,30 +134,15 @@ class Cluster:
                     return info
                 await trio.sleep(0.05)
 
-    def library(
-        self, name: str = "library", *, timeout_s: float = 10.0, token: str | None = None
-    ) -> AbstractAsyncContextManager[Client]:
-        """Connect the public client to the cluster."""
-        first = next(iter(self.nodes.values()))
-        seams = Seams(
-            now_ms=lambda: first.now_ms,
-            random_bytes=first.random.randbytes,
-            unit=first.random.random,
-            process=lambda: (f"{name}-host", 7),
-        )
+    def library(self, name: str = "library", **options: Any) -> AbstractAsyncContextManager[Client]:
+        """Connect the public client from a host of that name; see `connect_library`."""
 
         async def dial(host: str, port: int) -> anyio.abc.ByteStream:
-            stream = await Interface(self.hosts, name).open_stream(host, port)
-            return AnyioStream(cast("MemoryStream", stream))
+            return AnyioStream(await self.hosts.at(name).open_stream(host, port))
 
-        return connect(
-            ",".join(f"{name}:{_CLIENTS}" for name in self.nodes),
-            timeout=timeout_s,
-            client_name=name,
-            token=token,
-            stream_factory=dial,
-            seams=seams,
-        )
+        first = next(iter(self.nodes.values()))
+        addresses = ",".join(f"{node}:{_CLIENTS}" for node in self.nodes)
+        return connect_library(first, addresses, dial, name, **options)
 
 
 @asynccontextmanager

@@ -12,12 +12,12 @@ from typing import Any, final
 import trio
 from trio.testing import MockClock, wait_all_tasks_blocked
 
-from chronosdb.client import Client, connect
-from chronosdb.client.runtime.seams import Seams
+from chronosdb.client import Client
 from chronosdb.raft import RaftError
 from chronosdb.testing.machine import DATA_DIR, Machine
 from chronosdb.wal import WalError
 from chronosdb.wire.errors import ChronosError
+from tests.support.machines import connect_library
 from tests.support.raw_client import RawClient
 from tests.support.seeded_trio import schedule_by
 
@@ -55,24 +55,9 @@ class Broker(Machine):
         await client.connect()
         return client
 
-    def library(
-        self, name: str = "library", *, timeout_s: float = 10.0, token: str | None = None
-    ) -> AbstractAsyncContextManager[Client]:
-        """Connect the public client, using this machine's clock and random source."""
-        seams = Seams(
-            now_ms=lambda: self.now_ms,
-            random_bytes=self.random.randbytes,
-            unit=self.random.random,
-            process=lambda: (f"{name}-host", 7),
-        )
-        return connect(
-            "127.0.0.1:9000",
-            timeout=timeout_s,
-            client_name=name,
-            token=token,
-            stream_factory=self.network.dial,
-            seams=seams,
-        )
+    def library(self, name: str = "library", **options: Any) -> AbstractAsyncContextManager[Client]:
+        """Connect the public client; see `connect_library`."""
+        return connect_library(self, "127.0.0.1:9000", self.network.dial, name, **options)
 
     def client(self) -> RawClient:
         """Create an unconnected raw client."""

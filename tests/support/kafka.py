@@ -12,7 +12,7 @@ from kio.serial import entity_reader
 
 from chronosdb.node.configuration.config import Address
 from chronosdb.node.frontends.kafka.schema import API_KEYS, schemas_of
-from tests.support.in_cluster import Cluster, Interface, Node
+from tests.support.in_cluster import Cluster, Node
 from tests.support.in_process import broker
 from tests.support.seeded_trio import schedule_by
 
@@ -68,7 +68,7 @@ class RawKafka:
     async def connect(cls, node):
         """Connect to a standalone node or to a node of a cluster."""
         if isinstance(node, Node):
-            return cls(await Interface(node.hosts, "client").open_stream(node.name, PORT))
+            return cls(await node.hosts.at("client").open_stream(node.name, PORT))
         return cls(await node.network.connect(PORT))
 
     async def request(self, api, version, /, **fields):

@@ -18,7 +18,7 @@ class MemoryHosts:
     """An in-memory network. As in TCP, data sent over a cut link is delayed, not lost."""
 
     def __init__(self) -> None:
-        self.listeners: dict[str, MemoryListener] = {}
+        self.listeners: dict[tuple[str, int], MemoryListener] = {}
         #: Bandwidth per connection and direction; None means unlimited.
         self.bytes_per_s: int | None = None
         self._cut: set[tuple[str, str]] = set()
@@ -36,6 +36,10 @@ class MemoryHosts:
         for other in others:
             self._cut |= {(name, other), (other, name)}
 
+    def close_ports(self, name: str) -> None:
+        """Refuse connections to a host whose process has ended."""
+        self.listeners = {at: one for at, one in self.listeners.items() if at[0] != name}
+
     def heal(self) -> None:
         """Restore all links. Delayed data is delivered first."""
         self._cut.clear()
@@ -51,30 +55,29 @@ class MemoryHosts:
 
 @final
 class Host:
-    """The `Network` of one host, whose address is its name with port 1, such as "n1:1"."""
+    """The `Network` of one host."""
 
     def __init__(self, hosts: MemoryHosts, name: str) -> None:
         self._hosts = hosts
         self._name = name
 
     async def listen(self, host: str, port: int) -> Listeners:
-        assert (host, port) == (self._name, 1)
+        assert host == self._name
         await trio.lowlevel.checkpoint()
-        listener = self._hosts.listeners[self._name] = MemoryListener()
+        listener = self._hosts.listeners[host, port] = MemoryListener()
         return [listener]
 
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
-        assert port == 1
         await self._hosts.passage(self._name, host)
         await self._hosts.passage(host, self._name)
-        if host not in self._hosts.listeners:
-            raise ConnectionRefusedError("no listener")
+        if (host, port) not in self._hosts.listeners:
+            raise ConnectionRefusedError(f"no listener at {host}:{port}")
         ours, theirs = stream_pair()
         try:
-            listener = self._hosts.listeners[host]
+            listener = self._hosts.listeners[host, port]
             await listener.queue.send(Line(theirs, self._hosts, host, self._name))
         except (trio.BrokenResourceError, trio.ClosedResourceError):
-            raise ConnectionRefusedError("listener closed") from None
+            raise ConnectionRefusedError(f"listener closed at {host}:{port}") from None
         return Line(ours, self._hosts, self._name, host)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 
 import trio
@@ -24,7 +24,8 @@ from chronosdb.node.replication.messages import (
 )
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, CreateTopic, NodeState, TopicInfo
-from tests.node.metadata.cluster import START_MS, Machine, Service, World, world
+from tests.node.metadata.cluster import Machine, MetadataCluster, Service, world
+from tests.support.machines import START_MS
 
 OPTIONS = ControllerOptions()
 
@@ -70,7 +71,7 @@ class FakeReplicas:
 class Controlled(Machine):
     """A machine that also runs a controller and heartbeats."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: MetadataCluster, name: str) -> None:
         super().__init__(world, name)
         #: Survives crashes, as a disk does.
         self.replica_manager = FakeReplicas()
@@ -130,36 +131,26 @@ class Controlled(Machine):
                         nursery.start_soon(proposer.propose, *change)
 
     def _next_isr(self, topic: TopicInfo, p: int) -> tuple[str, ...]:
-        up = {
-            m.name
-            for m in self.world.running
-            if isinstance(m, Controlled) and m.replica_manager.caught_up
-        }
+        up = {m.name for m in self.world.running if m.replica_manager.caught_up}
         stay = (up | {*topic.isrs[p]}) - {*topic.leaving(p)}
         isr = [node for node in topic.replicas[p] if node in stay]
         for node in isr:
-            machine = self.world.machines.get(node)
+            machine = self.world.nodes.get(node)
             if isinstance(machine, Controlled) and machine.replica_manager.caught_up:
                 ours = self.replica_manager.positions.get((topic.id, p), ReplicaPosition(0, 0))
                 machine.replica_manager.positions[topic.id, p] = ours
         return tuple(isr)
 
 
-class Nodes:
+class Nodes(MetadataCluster):
     """A cluster of `Controlled` machines."""
 
-    def __init__(self, world: World) -> None:
-        self.world = world
+    kind = Controlled
 
-    def __getitem__(self, name: str) -> Controlled:
-        machine = self.world[name]
-        assert isinstance(machine, Controlled)
-        return machine
-
-    def add(self, name: str) -> None:
-        """Add the machine of a joining node; `world.start` starts it."""
-        others = [machine.name for machine in self.world.running]
-        self.world.add(name).set_up(others, joins=True)
+    def add_joining(self, name: str) -> None:
+        """Add the machine of a joining node; `start` starts it."""
+        others = [machine.name for machine in self.running]
+        self.add(name).set_up(others, joins=True)
 
     @property
     def operations(self) -> Operations:
@@ -169,13 +160,6 @@ class Nodes:
     def view(self) -> ClusterView:
         """The newest metadata view of any running node."""
         return max((n.metadata.view for n in self.running), key=lambda view: view.version)
-
-    @property
-    def running(self) -> list[Controlled]:
-        return [self[machine.name] for machine in self.world.running]
-
-    async def raft_leader(self) -> Controlled:
-        return self[(await self.world.leader()).name]
 
     async def alive(self) -> None:
         """Wait until every running node holds its lease."""
@@ -201,9 +185,8 @@ class Nodes:
     def state(self, name: str) -> NodeState:
         return self.view.nodes[name].state
 
-    async def until(self, condition: object, within_s: float = 10) -> float:
+    async def until(self, condition: Callable[[], object], within_s: float = 10) -> float:
         """Wait for a condition, and return the elapsed seconds."""
-        assert callable(condition)
         began_s = trio.current_time()
         with trio.fail_after(within_s):
             while not condition():  # noqa: ASYNC110 - no event to wait on
@@ -214,7 +197,6 @@ class Nodes:
 @asynccontextmanager
 async def nodes(clock: MockClock, *names: str, seed: int = 0) -> AsyncIterator[Nodes]:
     """Start a cluster and wait until all its nodes hold leases."""
-    async with world(clock, *names, seed=seed, kind=Controlled) as cluster:
-        them = Nodes(cluster)
-        await them.alive()
-        yield them
+    async with world(clock, *names, seed=seed, kind=Nodes) as cluster:
+        await cluster.alive()
+        yield cluster

@@ -27,7 +27,7 @@ async def test_a_dead_nodes_partitions_fail_over_with_the_same_isr(
 ) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         topic = await cluster.topic(partitions=30)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         victim = next(node for node in cluster.running if node is not raft_leader)
         led = [p for p in range(30) if topic.leaders[p] == victim.name]
         assert led
@@ -45,7 +45,7 @@ async def test_a_dead_nodes_partitions_fail_over_with_the_same_isr(
 async def test_failover_is_quick_when_the_controller_itself_dies(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=30)
-        victim = await cluster.raft_leader()
+        victim = await cluster.leader()
         await victim.crash()
         took_s = await cluster.until(lambda: victim.name not in cluster.now().leaders)
         assert took_s < 3.5
@@ -98,7 +98,7 @@ async def test_failing_elections_do_not_starve_others(
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=30, replication=1, name="single")
         await cluster.topic()
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         victim = next(node for node in cluster.running if node is not raft_leader)
         await victim.crash()
         await cluster.until(lambda: victim.name not in cluster.now("single").leaders)
@@ -114,11 +114,11 @@ async def test_failing_elections_do_not_starve_others(
 async def test_a_quick_restart_forces_a_new_epoch(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         topic = await cluster.topic(partitions=10)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         node = next(node for node in cluster.running if node is not raft_leader)
         await node.crash()
         await trio.sleep(0.3)
-        await cluster.world.start()
+        await cluster.start()
         await cluster.until(
             lambda: all(
                 epoch > 1 and leader != NO_LEADER
@@ -133,17 +133,17 @@ async def test_a_quick_restart_forces_a_new_epoch(autojump_clock: MockClock) -> 
 async def test_an_isolated_node_loses_its_lease_before_failover(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=10)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         node = next(node for node in cluster.running if node is not raft_leader)
         lost: list[bool] = []
         node.heartbeats.watch(lost.append)
-        cluster.world.cut_off(node.name)
+        cluster.cut_off(node.name)
         await cluster.until(lambda: not node.heartbeats.held)
         assert node.name in cluster.now().leaders
         await trio.sleep(0.01)
         assert lost == [False]
         await cluster.until(lambda: node.name not in cluster.now().leaders)
-        cluster.world.hosts.heal()
+        cluster.hosts.heal()
         await cluster.until(lambda: node.heartbeats.held)
         assert cluster.state(node.name) is NodeState.ALIVE
         assert lost == [False, True]
@@ -154,14 +154,14 @@ async def test_a_node_that_gets_no_heartbeat_responses_is_replaced(
 ) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=10)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         deaf, third = (node for node in cluster.running if node is not raft_leader)
         for other in (raft_leader, third):
-            cluster.world.hosts.cut(other.name, deaf.name)
+            cluster.hosts.cut(other.name, deaf.name)
         took_s = await cluster.until(lambda: deaf.name not in cluster.now().leaders)
         assert took_s < 2.5
         assert not deaf.heartbeats.held
-        cluster.world.hosts.heal()
+        cluster.hosts.heal()
         await cluster.until(lambda: deaf.heartbeats.held)
 
 
@@ -170,8 +170,8 @@ async def test_an_isolated_controller_loses_its_own_lease_before_failover(
 ) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=10)
-        raft_leader = await cluster.raft_leader()
-        cluster.world.cut_off(raft_leader.name)
+        raft_leader = await cluster.leader()
+        cluster.cut_off(raft_leader.name)
         took_s = await cluster.until(lambda: not raft_leader.heartbeats.held)
         assert took_s <= OPTIONS.lease_s + OPTIONS.heartbeat_interval_ms / 1000
         assert raft_leader.name in cluster.now().leaders
@@ -202,7 +202,7 @@ async def test_a_controller_that_stalls_often_still_detects_failures(
 ) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=3)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         victim = next(node for node in cluster.running if node is not raft_leader)
         await victim.crash()
         for _ in range(4):
@@ -235,7 +235,7 @@ async def test_recreating_a_smaller_topic_during_an_election_crashes_no_node(
     monkeypatch.setattr(FakeReplicas, "fence", slow)
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=30)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         victim = next(node for node in cluster.running if node is not raft_leader)
         await victim.crash()
         await cluster.until(lambda: cluster.state(victim.name) is NodeState.FENCED)
@@ -251,7 +251,7 @@ async def test_failover_works_with_the_longest_node_names(autojump_clock: MockCl
     names = [name * NAME_CHARS_MAX for name in "abc"]
     async with nodes(autojump_clock, *names) as cluster:
         topic = await cluster.topic(partitions=200)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         victim = next(node for node in cluster.running if node is not raft_leader)
         assert topic.leaders.count(victim.name) > 32
         await victim.crash()

@@ -17,11 +17,13 @@ from chronosdb.raft import (
     RegisterNode,
     TopicInfo,
 )
-from tests.node.metadata.cluster import World, world
+from tests.node.metadata.cluster import MetadataCluster, world
 
 
 @asynccontextmanager
-async def proposing(clock: MockClock) -> AsyncIterator[tuple[World, IsrProposer, TopicInfo]]:
+async def proposing(
+    clock: MockClock,
+) -> AsyncIterator[tuple[MetadataCluster, IsrProposer, TopicInfo]]:
     """Start three nodes with a topic of 200 partitions, and a proposer on a Raft follower."""
     async with world(clock, "a", "b", "c") as cluster:
         leader = await cluster.leader()

@@ -17,7 +17,7 @@ async def test_two_lost_nodes_that_share_partitions_can_be_removed(
     async with nodes(autojump_clock, "a", "b", "c", "d", "e") as cluster:
         await cluster.until(lambda: len(cluster.view.voters) == 5, 60)
         topic = await cluster.topic(partitions=20, replication=replication)
-        raft_leader = (await cluster.raft_leader()).name
+        raft_leader = (await cluster.leader()).name
         victims = [name for name in "abcde" if name != raft_leader][:2]
         assert any({*victims} <= {*replicas} for replicas in topic.replicas)
         for victim in victims:
@@ -29,7 +29,7 @@ async def test_two_lost_nodes_that_share_partitions_can_be_removed(
             ]:
                 await trio.sleep(0.2)
         for victim in victims:
-            del cluster.world.machines[victim]
+            del cluster.nodes[victim]
         await cluster.until(lambda: NO_LEADER not in cluster.now().leaders)
         await cluster.until(lambda: all(len(isr) == replication for isr in cluster.now().isrs), 30)
 

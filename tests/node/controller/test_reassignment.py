@@ -26,8 +26,8 @@ from tests.node.controller.nodes import FakeReplicas, Nodes, nodes
 
 async def _join(cluster: Nodes, name: str, rack: str = "") -> None:
     await cluster.operations.add_node(name, f"{name}:1", rack)
-    cluster.add(name)
-    await cluster.world.start()
+    cluster.add_joining(name)
+    await cluster.start()
     await cluster.alive()
 
 
@@ -114,7 +114,7 @@ async def test_a_drained_node_can_be_removed_permanently(autojump_clock: MockClo
         assert life is not None
         await life.ended.wait()
         assert [type(error) for error in life.errors] == [RemovedFromCluster]
-        del cluster.world.machines["b"]
+        del cluster.nodes["b"]
         with pytest.raises(Conflict, match="was removed"):
             await cluster.operations.add_node("b", "b:1")
         assert await cluster.operations.remove_node("b") == 0
@@ -122,18 +122,18 @@ async def test_a_drained_node_can_be_removed_permanently(autojump_clock: MockClo
 
 async def test_a_drain_survives_concurrent_fencing(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         silent = next(node.name for node in cluster.running if node is not raft_leader)
         operations = Operations(raft_leader.metadata)
-        cluster.world.hosts.bytes_per_s = 10_000  # So that a commit takes a while.
+        cluster.hosts.bytes_per_s = 10_000  # So that a commit takes a while.
         for n in range(6):
             await trio.sleep(3)
-            cluster.world.cut_off(silent)
+            cluster.cut_off(silent)
             await trio.sleep(1.34 + n * 0.03)
             await operations.drain_node(silent)
             await trio.sleep(0.5)
             assert raft_leader.metadata.view.nodes[silent].state is NodeState.DRAINING
-            cluster.world.hosts.heal()
+            cluster.hosts.heal()
             await operations.undrain_node(silent)
 
 
@@ -173,7 +173,7 @@ async def test_a_lost_node_can_be_removed_by_force(autojump_clock: MockClock) ->
     async with nodes(autojump_clock, "a", "b", "c", "d") as cluster:
         await cluster.topic(partitions=12, replication=2)
         alone = await cluster.topic(partitions=12, replication=1, name="alone")
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         victim = next(node for node in cluster.running if node is not raft_leader).name
         lost = [p for p in range(12) if alone.leaders[p] == victim]
         await cluster[victim].crash()
@@ -186,7 +186,7 @@ async def test_a_lost_node_can_be_removed_by_force(autojump_clock: MockClock) ->
         now = cluster.now("alone")
         assert all(now.epochs[p] > alone.epochs[p] for p in lost)
         assert NO_LEADER not in {*now.leaders, *cluster.now().leaders}
-        del cluster.world.machines[victim]
+        del cluster.nodes[victim]
         await cluster.until(lambda: all(len(isr) == 2 for isr in cluster.now().isrs), 30)
 
 
@@ -201,17 +201,17 @@ async def test_forced_removal_waits_for_the_only_other_replica(autojump_clock: M
         await cluster[first].crash()
         await cluster.until(lambda: cluster.now().leaders[0] == NO_LEADER)
         assert await cluster.operations.remove_node(first, force=True) == 0
-        del cluster.world.machines[first]
+        del cluster.nodes[first]
         await trio.sleep(5)
         assert (cluster.now().leaders[0], cluster.now().replicas[0]) == (NO_LEADER, (second,))
-        await cluster.world.start()
+        await cluster.start()
         await cluster.until(lambda: cluster.now().leaders[0] == second)
         await cluster.until(lambda: len(cluster.now().isrs[0]) == 2, 30)
 
 
 async def test_a_vote_granted_during_removal_is_revoked(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
-        metadata = (await cluster.raft_leader()).metadata
+        metadata = (await cluster.leader()).metadata
         gone = next(name for name in "abc" if name != metadata.leader)
         voters = metadata.view.voters
         await metadata.change_voters(remove=gone)
@@ -219,7 +219,7 @@ async def test_a_vote_granted_during_removal_is_revoked(autojump_clock: MockCloc
         for command in both:
             metadata._replica.submit(metadata._request(command), lambda _: None)
         await cluster.until(lambda: cluster.state(gone) is NodeState.LEFT)
-        del cluster.world.machines[gone]
+        del cluster.nodes[gone]
         assert cluster.view.voters == voters
         await cluster.until(lambda: gone not in cluster.view.voters)
 
@@ -227,11 +227,11 @@ async def test_a_vote_granted_during_removal_is_revoked(autojump_clock: MockCloc
 async def test_leaderships_return_gradually_to_a_restarted_node(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=30)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         node = next(node for node in cluster.running if node is not raft_leader)
         await node.crash()
         await cluster.until(lambda: node.name not in cluster.now().leaders)
-        await cluster.world.start()
+        await cluster.start()
         await cluster.alive()
         await trio.sleep(3)
         assert node.name not in cluster.now().leaders
@@ -255,7 +255,7 @@ async def test_a_slow_transfer_target_does_not_starve_others(
         for name in "ab":
             await cluster[name].crash()
             await cluster.until(lambda gone=name: gone not in cluster.now().leaders)
-            await cluster.world.start()
+            await cluster.start()
             await cluster.alive()
         theirs = [p for p in range(60) if topic.replicas[p][0] == "b"]
         await cluster.until(lambda: all(cluster.now().leaders[p] == "b" for p in theirs), 30)
@@ -294,7 +294,7 @@ async def test_a_transfer_changes_the_preferred_leader(autojump_clock: MockClock
 async def test_a_resigning_node_gives_up_all_leaderships_quickly(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=100)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         began_s = trio.current_time()
         await raft_leader.heartbeats.resign()
         assert trio.current_time() - began_s < 3
@@ -330,7 +330,7 @@ async def test_resigning_does_not_wait_for_single_replica_partitions(
 ) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=12, replication=1)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         began_s = trio.current_time()
         await raft_leader.heartbeats.resign()
         assert trio.current_time() - began_s < 1
@@ -345,10 +345,10 @@ async def test_a_new_controller_continues_reassignments(autojump_clock: MockCloc
         await trio.sleep(0.3)
         left = await cluster.operations.moves_left()
         assert left > 0
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         await raft_leader.crash()
         await trio.sleep(2)
-        await cluster.world.start()
+        await cluster.start()
         await cluster.alive()
         await cluster.until(lambda: not cluster.now().targets, 60)
 
@@ -372,7 +372,7 @@ async def test_a_node_does_not_lead_while_its_clock_is_skewed(autojump_clock: Mo
         node.set_clock_ahead(2_000)
         await cluster.until(lambda: not node.heartbeats.held)
         await cluster.until(lambda: node.name not in cluster.now().leaders)
-        health = (await cluster.raft_leader()).controller.node_health()[node.name]
+        health = (await cluster.leader()).controller.node_health()[node.name]
         assert health.is_skewed
         assert health.ahead_ms is not None
         node.set_clock_ahead(100)
@@ -385,7 +385,7 @@ async def test_a_controller_with_a_skewed_clock_transfers_raft_leadership(
 ) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         await cluster.topic(partitions=10)
-        raft_leader = await cluster.raft_leader()
+        raft_leader = await cluster.leader()
         others = [node.name for node in cluster.running if node is not raft_leader]
         raft_leader.set_clock_ahead(-3_000)
         while raft_leader.name in cluster.now().leaders:

@@ -80,8 +80,8 @@ def test_an_election_waits_only_for_an_in_sync_preferred_leader() -> None:
 async def test_a_partition_has_one_election_at_a_time(autojump_clock: MockClock) -> None:
     async with nodes(autojump_clock, "a", "b", "c") as cluster:
         topic = await cluster.topic()
-        elections = (await cluster.raft_leader()).controller.elections
-        eligibility = (await cluster.raft_leader()).controller.eligibility
+        elections = (await cluster.leader()).controller.elections
+        eligibility = (await cluster.leader()).controller.eligibility
         asked = 0
 
         async def here(_fence: FenceRequest) -> FenceResponse:

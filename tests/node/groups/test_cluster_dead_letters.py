@@ -66,7 +66,7 @@ async def test_dead_letters_arrive_once_after_a_brief_network_cut(clock: MockClo
     async with cluster(clock) as nodes:
         await nodes.topic("t.dlq", partitions=1)
         lonely = (await nodes.wait_for_leaders("t.dlq")).leaders[0]
-        nodes.hosts.isolate(lonely, [name for name in nodes.nodes if name != lonely])
+        nodes.cut_off(lonely)
         nodes.hosts.heal()
         await all_nacked(nodes)
         got = await letters(nodes, 10_000)

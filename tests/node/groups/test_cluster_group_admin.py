@@ -112,7 +112,7 @@ async def test_partitions_of_an_unreachable_leader_are_shown_as_unknown(clock: M
         lost = info.leaders[0]
         coordinator = next(leader for leader in info.leaders if leader != lost)
         client = await nodes[coordinator].connect()
-        nodes.hosts.isolate(lost, [name for name in nodes.nodes if name != lost])
+        nodes.cut_off(lost)
         await client.post(m.DescribeGroup(100, "t", "g"))
         await client.post(m.ListGroups(101, "t"))
         group = (await reply_to(client, 100, m.GroupReply)).group
@@ -177,7 +177,7 @@ async def test_a_deletion_that_a_leader_missed_can_be_retried(clock: MockClock) 
         lost = info.leaders[0]
         coordinator = next(leader for leader in info.leaders if leader != lost)
         client = await nodes[coordinator].connect()
-        nodes.hosts.isolate(lost, [name for name in nodes.nodes if name != lost])
+        nodes.cut_off(lost)
         with pytest.raises(ChronosError) as failed:
             await client.call(m.DeleteGroup, "t", "g")
         assert failed.value.retryable

@@ -20,7 +20,7 @@ from chronosdb.raft import (
 )
 from chronosdb.raft.limits import NAME_CHARS_MAX
 from chronosdb.wire.errors import ChronosError, Conflict, Timeout
-from tests.node.metadata.cluster import World, world
+from tests.node.metadata.cluster import MetadataCluster, world
 
 
 async def test_any_node_accepts_commands_and_reads_its_own_writes(
@@ -211,7 +211,7 @@ async def test_a_leader_that_has_stopped_ignores_a_transfer(autojump_clock: Mock
             await stopped.transfer(cluster.running[0].name)
 
 
-async def _join(cluster: World, name: str) -> None:
+async def _join(cluster: MetadataCluster, name: str) -> None:
     """Admit a node, start it, and give it a vote."""
     asked = cluster.running[0].metadata
     await asked.submit(AdmitNode(name, f"{name}:1", ""))
@@ -235,7 +235,7 @@ async def test_all_voters_can_be_replaced_one_by_one(autojump_clock: MockClock) 
             life = cluster[old].life
             assert life is not None
             assert [type(error) for error in life.errors] == [RemovedFromCluster]
-            del cluster.machines[old]
+            del cluster.nodes[old]
         assert {m.name for m in cluster.running} == {"d", "e", "f"}
         view = await cluster["f"].metadata.read()
         assert view.voters == ("d", "e", "f")
@@ -267,11 +267,11 @@ async def test_an_isolated_non_voter_discovers_a_leader_that_joined_later(
         cluster.add("d").set_up("abc", joins=True)
         await cluster.start()
         cluster.cut_off("d")
-        cut_off = cluster.machines.pop("d")
+        cut_off = cluster.nodes.pop("d")
         await _join(cluster, "e")
         await cluster["a"].metadata.transfer("e")
         await trio.sleep(5)
-        cluster.machines["d"] = cut_off
+        cluster.nodes["d"] = cut_off
         cluster.hosts.heal()
         with trio.fail_after(30):
             while cut_off.metadata.leader != "e":  # noqa: ASYNC110 - no event to wait on
@@ -285,10 +285,10 @@ async def test_a_restarted_node_discovers_a_leader_that_joined_later(
         while "c" not in cluster["a"].metadata.view.nodes:  # noqa: ASYNC110 - until it has enrolled
             await trio.sleep(0.05)
         await cluster["c"].crash()
-        away = cluster.machines.pop("c")
+        away = cluster.nodes.pop("c")
         await _join(cluster, "d")
         await cluster["a"].metadata.transfer("d")
-        cluster.machines["c"] = away
+        cluster.nodes["c"] = away
         await cluster.start()
         assert away.metadata.leader == "d"
 
@@ -308,7 +308,7 @@ async def test_a_cluster_of_one_grows_to_three_and_shrinks_again(autojump_clock:
             await cluster["c"].metadata.change_voters(remove=name)
             await cluster["c"].metadata.submit(RemoveNode(name))
             await trio.sleep(2)
-            del cluster.machines[name]
+            del cluster.nodes[name]
         assert (await cluster["c"].metadata.submit(CreateTopic("v", 1))).created
 
 

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 from chronosdb.raft import AdmitNode, CreateTopic, Options
 from chronosdb.testing.random_source import Random
 from chronosdb.wire.errors import ChronosError
-from tests.node.metadata.cluster import Machine, World, world
+from tests.node.metadata.cluster import Machine, MetadataCluster, world
 from tests.support.soak import soak_after
 
 LIFE_S = 45
@@ -18,7 +18,7 @@ LIFE_S = 45
 class Life:
     """Creates topics on all nodes while injecting faults."""
 
-    def __init__(self, cluster: World, rng: Random) -> None:
+    def __init__(self, cluster: MetadataCluster, rng: Random) -> None:
         self.cluster = cluster
         self.rng = rng
         self.acked: set[str] = set()
@@ -50,7 +50,7 @@ class Life:
             await deed()
 
     async def cut(self) -> None:
-        names = sorted(self.cluster.machines)
+        names = sorted(self.cluster.nodes)
         a, b = self.rng.sample(names, 2)
         if self.rng.random() < 0.5:
             self.cluster.hosts.cut(a, b)
@@ -75,7 +75,7 @@ class Life:
         if not running:
             return
         metadata = self.rng.choice(running).metadata
-        name = self.rng.choice(sorted(self.cluster.machines))
+        name = self.rng.choice(sorted(self.cluster.nodes))
         try:
             if name in metadata.view.voters:
                 await metadata.change_voters(remove=name)
@@ -101,7 +101,7 @@ async def test_acknowledged_commands_are_never_lost(autojump_clock: MockClock, s
             await trio.sleep(LIFE_S)
             nursery.cancel_scope.cancel()
         cluster.hosts.heal()
-        for machine in cluster.machines.values():
+        for machine in cluster.nodes.values():
             if machine.life is None:
                 await machine.start()
         await cluster.all_ready()

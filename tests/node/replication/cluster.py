@@ -26,10 +26,7 @@ from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions
 from chronosdb.node.partition.writing.counters import DiskCounters
 from chronosdb.node.partition.writing.proposals import Placement
-from chronosdb.node.peers.handshake import LocalNode
 from chronosdb.node.peers.membership import PeerInfo
-from chronosdb.node.peers.peers import Peers
-from chronosdb.node.peers.rpc import RpcEndpoint
 from chronosdb.node.replication.assignment import Assignment
 from chronosdb.node.replication.fences import Fences
 from chronosdb.node.replication.messages import (
@@ -45,23 +42,16 @@ from chronosdb.node.replication.messages import (
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.replication.quorum import quorum
 from chronosdb.node.replication.replica_manager import ReplicaManager
-from chronosdb.node.runtime.clock import Clock
-from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
-from chronosdb.testing.clock import WallClock
-from chronosdb.testing.memory_disk import MemoryDisk
-from chronosdb.testing.random_source import Random
-from chronosdb.testing.threads import InlineThreads
 from chronosdb.wal import DataDir, Log, LogOptions, MemoryKV, Record, with_journal
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import Row, encode_batch
 from chronosdb.wire.errors import ChronosError
-from tests.node.metadata.cluster import SECRET, leaf_errors
-from tests.support.memory_network import MemoryHosts
+from tests.support.machines import START_MS, Life, Machines, PartialNode
 from tests.support.partition_log import empty_journal
 from tests.support.seeded_trio import schedule_by
+from tests.support.waiting import until
 
-START_MS: Final = 1_800_000_000_000
 FIRST: Final = PartitionId("t", 1, 0)
 
 
@@ -88,29 +78,15 @@ class Lease:
 DATA = DataDir("/d")
 
 
-class Life:
+class ReplicaLife(Life):
     """One process of a node."""
 
     def __init__(self, host: Host) -> None:
         world = host.world
-        self.scope = trio.CancelScope()
-        self.ended = trio.Event()
-        self.ready = trio.Event()
-        self.errors: list[Exception] = []
-        self.threads = InlineThreads()
-        self.env = Environment(
-            clock=Clock(WallClock(START_MS)),
-            disk=host.disk,
-            threads=self.threads,
-            random=Random(world.random.random()),
-        )
+        super().__init__(host, f"birth-{host.name}")
         self.lease = Lease()
-        self.network = world.hosts.at(host.name)
-        others = [name for name in world.machines if name != host.name]
-        birth = f"birth-{host.name}"
-        self.peers = Peers(LocalNode("c1", host.name, birth, SECRET), self.network, self.env.random)
+        others = [name for name in world.nodes if name != host.name]
         self.peers.set_peers({name: PeerInfo(f"{name}:1") for name in others})
-        self.calls = RpcEndpoint(self.peers, self.env.random)
         self.loop = CommitLoop(self.env, DiskCounters())
         self._fences = Fences(host.disk, "/d/fences")
         self._watermarks = Watermarks(host.disk, DATA.watermarks)
@@ -128,43 +104,33 @@ class Life:
         )
         self._host = host
 
-    async def run(self) -> None:
+    async def serve(self) -> None:
         try:
-            with self.scope:
-                self._host.disk.mkdir(DATA.partitions)
-                self.keeper = JournalKeeper(self._host.disk, DATA, self._watermarks)
-                self.keeper.replay(lambda logs, _why: self._fences.mark_incomplete(*logs))
-                self.journal = self.keeper.create(self._host.world.log_options)
-                self.loop.use(self.journal, lambda: self._host.world.journaled)
-                listeners = await self.network.listen(self._host.name, 1)
-                async with trio.open_nursery() as nursery:
-                    nursery.start_soon(self.loop.run)
-                    await nursery.start(self.calls.run)
-                    nursery.start_soon(self.peers.run, listeners)
-                    await nursery.start(self.replica_manager.run)
-                    for identity, one in self._host.world.assignments.items():
-                        if self._host.name in one.replicas:
-                            await self.replica_manager.hold(
-                                identity, one, self._host.plan(identity)
-                            )
-                    self.ready.set()
-        except Exception as error:  # noqa: BLE001 - whatever ended the node, the test looks at it
-            self.errors = list(leaf_errors(error))
+            self._host.disk.mkdir(DATA.partitions)
+            self.keeper = JournalKeeper(self._host.disk, DATA, self._watermarks)
+            self.keeper.replay(lambda logs, _why: self._fences.mark_incomplete(*logs))
+            self.journal = self.keeper.create(self._host.world.log_options)
+            self.loop.use(self.journal, lambda: self._host.world.journaled)
+            listeners = await self.network.listen(self._host.name, 1)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self.loop.run)
+                await nursery.start(self.calls.run)
+                nursery.start_soon(self.peers.run, listeners)
+                await nursery.start(self.replica_manager.run)
+                for identity, one in self._host.world.assignments.items():
+                    if self._host.name in one.replicas:
+                        await self.replica_manager.hold(identity, one, self._host.plan(identity))
+                self.ready.set()
         finally:
             self.ready.set()
-            self.ended.set()
 
 
-class Host:
+class Host(PartialNode):
     """One node's machine. Disk and views outlive the processes."""
 
-    def __init__(self, world: World, name: str) -> None:
-        self.world = world
-        self.name = name
-        self.disk = MemoryDisk()
-        self.disk.mkdir("/d")
+    def __init__(self, world: ReplicaCluster, name: str) -> None:
+        super().__init__(world, name)
         self.views = MemoryKV()
-        self.life: Life | None = None
 
     @property
     def replica_manager(self) -> ReplicaManager:
@@ -189,8 +155,8 @@ class Host:
 
     async def start(self) -> None:
         assert self.life is None
-        self.life = Life(self)
-        self.world.nursery.start_soon(self.life.run)
+        self.life = ReplicaLife(self)
+        self.world.nursery.start_soon(self.life.run, self.life.serve)
         await self.life.ready.wait()
 
     async def stop(self) -> None:
@@ -198,21 +164,7 @@ class Host:
         assert self.life is not None
         await self.life.replica_manager.stop()
         await self.life.loop.close()
-        await self._end(self.life)
-
-    async def crash(self, torn: Random | None = None) -> None:
-        """Cut the power; what was not synced is lost, or with `torn`, any part of it."""
-        assert self.life is not None
-        self.disk.cut_power_at(1)
-        self.life.threads.kill()
-        await self._end(self.life)
-        self.disk.crash(torn)
-
-    async def _end(self, life: Life) -> None:
-        self.life = None
-        life.scope.cancel()
-        await life.ended.wait()
-        self.world.hosts.listeners.pop(self.name, None)
+        await self.end_process()
 
     def log(self, identity: PartitionId = FIRST) -> Log:
         """Open the host's log read-only."""
@@ -260,15 +212,13 @@ class Host:
         return True
 
 
-class World:
+class ReplicaCluster(Machines):
     """The hosts, their network and the partition assignments."""
 
     def __init__(
         self, nursery: trio.Nursery, names: Sequence[str], seed: int, **set_up: Any
     ) -> None:
-        self.nursery = nursery
-        self.random = Random(seed)
-        self.hosts = MemoryHosts()
+        super().__init__(nursery, seed)
         self.log_options: LogOptions = set_up.get("log_options", LogOptions())
         self.commit: CommitOptions = set_up.get("commit", CommitOptions())
         self.retention: RetentionLimits = set_up.get("retention", KEEP_FOREVER)
@@ -282,16 +232,8 @@ class World:
         #: Nodes that the controller cannot reach, and nodes that get no metadata updates.
         self.unheard: frozenset[str] = frozenset()
         self.deaf: frozenset[str] = frozenset()
-        self.machines: dict[str, Host] = {}
         for name in names:
-            self.machines[name] = Host(self, name)
-
-    def __getitem__(self, name: str) -> Host:
-        return self.machines[name]
-
-    @property
-    def running(self) -> list[Host]:
-        return [host for host in self.machines.values() if host.life is not None]
+            self.nodes[name] = Host(self, name)
 
     def place(self, identity: PartitionId, *replicas: str, leader: str = "") -> None:
         """Create a partition's first assignment."""
@@ -333,7 +275,7 @@ class World:
         fence = FenceRequest([(identity.topic_id, identity.partition, epoch)])
 
         async def ask(name: str) -> None:
-            asked = self.machines[name].life
+            asked = self.nodes[name].life
             if asked is None:
                 return
             with trio.move_on_after(2):
@@ -365,10 +307,8 @@ class World:
 
     async def leader(self, identity: PartitionId = FIRST, *, within_s: float = 30) -> Partition:
         """Wait until exactly one node serves a partition."""
-        with trio.fail_after(within_s):
-            while len(leading := self.leading(identity)) != 1:  # noqa: ASYNC110 - no event to wait on
-                await trio.sleep(0.01)
-        return leading[0][1]
+        await until(lambda: len(self.leading(identity)) == 1, within_s, every_s=0.01)
+        return self.leading(identity)[0][1]
 
     async def settled(self, identity: PartitionId = FIRST, *, within_s: float = 60) -> int:
         """Wait until all running replicas have the same fully committed log; return its end."""
@@ -380,10 +320,6 @@ class World:
                 if len(ends) == 1 and (only := ends.pop())[0] == only[1]:
                     return only[0]
                 await trio.sleep(0.05)
-
-    def cut_off(self, name: str) -> None:
-        """Isolate a node in both directions."""
-        self.hosts.isolate(name, [other for other in self.machines if other != name])
 
     def check(self) -> None:
         """Raise the errors of any node that has crashed."""
@@ -407,7 +343,7 @@ async def publish(partition: Partition, *ids: str, **how: Any) -> Placement | Ch
     return await reply.get()
 
 
-async def publish_to_all(world: World) -> tuple[Partition, list[Any]]:
+async def publish_to_all(world: ReplicaCluster) -> tuple[Partition, list[Any]]:
     """Publish with acks=all while c is unreachable. Return the leader and the outcome list."""
     leader = await world.leader()
     await world.settled()
@@ -426,15 +362,15 @@ async def world(
     partitions: int = 1,
     start: bool = True,
     **set_up: Any,
-) -> AsyncIterator[World]:
+) -> AsyncIterator[ReplicaCluster]:
     """Run a cluster in which every node holds all partitions and the first node leads."""
     schedule_by(seed)
     async with trio.open_nursery() as nursery:
-        one = World(nursery, names, seed, **set_up)
+        one = ReplicaCluster(nursery, names, seed, **set_up)
         for index in range(partitions):
             one.place(PartitionId("t", 1, index), *names)
         if start:
-            for host in one.machines.values():
+            for host in one.nodes.values():
                 await host.start()
         try:
             yield one

@@ -34,7 +34,7 @@ from chronosdb.wal import (
     OutOfRange,
     Record,
 )
-from tests.node.replication.cluster import FIRST, START_MS, Host, World, publish, world
+from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
 
 _CHAOS_S: Final = 20.0
 _HEAL_S: Final = 120.0
@@ -53,7 +53,7 @@ class Life:
 class CommitChecker:
     """Checks that all replicas agree on every record that any of them considers committed."""
 
-    def __init__(self, w: World) -> None:
+    def __init__(self, w: ReplicaCluster) -> None:
         self._world = w
         self._truth: dict[int, tuple[Any, ...]] = {}
         self._looked: dict[tuple[str, int], int] = {}
@@ -93,7 +93,7 @@ def _plain(record: Record) -> tuple[Any, ...]:
 class Chaos:
     """Drives the workload and the faults of one scenario."""
 
-    def __init__(self, w: World, life: Life) -> None:
+    def __init__(self, w: ReplicaCluster, life: Life) -> None:
         self.w = w
         self.life = life
         self.random = Random(life.seed * 7919 + 1)
@@ -147,7 +147,7 @@ class Chaos:
                 self.elected[one.leader] = life
 
     async def _elect(self) -> None:
-        names = list(self.w.machines)
+        names = list(self.w.nodes)
         deaf = not self.calm and self.random.random() < 0.3
         self.w.unheard = frozenset([self.random.choice(names)] if deaf else [])
         if not self.calm and self.random.random() < 0.2:
@@ -177,7 +177,7 @@ class Chaos:
             await self.random.choice(what)()
 
     async def crash(self) -> None:
-        host = self.random.choice(list(self.w.machines.values()))
+        host = self.random.choice(list(self.w.nodes.values()))
         if host.life is not None:
             self.life.counts["crashes"] += 1
             torn = self.random if self.random.random() < 0.7 else None
@@ -186,12 +186,12 @@ class Chaos:
                 host.views.delete_range(b"", b"\xff")
 
     async def start(self) -> None:
-        host = self.random.choice(list(self.w.machines.values()))
+        host = self.random.choice(list(self.w.nodes.values()))
         if host.life is None:
             await host.start()
 
     async def cut(self) -> None:
-        names = list(self.w.machines)
+        names = list(self.w.nodes)
         self.life.counts["cuts"] += 1
         if self.random.random() < 0.5:
             one, other = self.random.sample(names, 2)
@@ -212,7 +212,7 @@ class Chaos:
         self.w.proposals = self.random.choice(["decided", "unknown", "lost", "refused", "decided"])
 
     async def full(self) -> None:
-        host = self.random.choice(list(self.w.machines.values()))
+        host = self.random.choice(list(self.w.nodes.values()))
         self.life.counts["full disks"] += 1
         self.fill(host, full=True)
         await trio.sleep(self.random.random() * 3)
@@ -232,7 +232,7 @@ class Chaos:
 
     async def rot(self) -> None:
         """Corrupt synced records on one node, choosing those that another replica also has."""
-        victim = self.w[self.random.choice(list(self.w.machines))]
+        victim = self.w[self.random.choice(list(self.w.nodes))]
         if self.random.random() < 0.5:
             return
         while True:
@@ -244,7 +244,7 @@ class Chaos:
 
     def _flip(self, victim: Host) -> None:
         mine = victim.records()
-        others = [host for host in self.w.machines.values() if host is not victim]
+        others = [host for host in self.w.nodes.values() if host is not victim]
         has = {r.lsn: r for r in self.random.choice(others).records()}
         durable_lsn = mine[-1].synced_lsn if mine else 0
         common = [r for r in mine if has.get(r.lsn) == r and r.next_lsn <= durable_lsn]
@@ -273,7 +273,7 @@ class Chaos:
         self.w.hosts.heal()
         self.w.proposals = "decided"
         self.w.unheard = frozenset()
-        for host in self.w.machines.values():
+        for host in self.w.nodes.values():
             self.fill(host, full=False)
             if host.life is None:
                 await host.start()

@@ -31,12 +31,12 @@ from chronosdb.node.replication.messages import (
 from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import LogFailed, LogOptions
 from chronosdb.wire.errors import NotLeader
-from tests.node.replication.cluster import FIRST, START_MS, Host, World, publish, world
+from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
 
 SECOND: Final = PartitionId("t", 1, 1)
 
 
-async def _leaderless_follower(w: World, *, records: int = 3) -> Host:
+async def _leaderless_follower(w: ReplicaCluster, *, records: int = 3) -> Host:
     """Replicate some records, crash the leader, and return the follower."""
     leader = await w.leader()
     for n in range(records):
@@ -204,7 +204,7 @@ SMALL: Final[dict[str, Any]] = {
 }
 
 
-async def _fill(w: World, count: int) -> None:
+async def _fill(w: ReplicaCluster, count: int) -> None:
     leader = await w.leader()
     for n in range(count):
         placed = await publish(leader, f"{leader._state.epoch}-{n}", payload=bytes(200))

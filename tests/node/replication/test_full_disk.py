@@ -12,11 +12,11 @@ from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication.options import ReplicationOptions
 from chronosdb.node.runtime.future import await_callback
 from chronosdb.wire.errors import ChronosError
-from tests.node.replication.cluster import FIRST, START_MS, World, publish, world
+from tests.node.replication.cluster import FIRST, START_MS, ReplicaCluster, publish, world
 from tests.node.replication.test_follower import SMALL
 
 
-async def _fill(w: World, prefix: str, count: int) -> None:
+async def _fill(w: ReplicaCluster, prefix: str, count: int) -> None:
     leader = await w.leader()
     for n in range(count):
         placed = await publish(leader, f"{prefix}{n}", payload=bytes(200))

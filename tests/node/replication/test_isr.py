@@ -12,7 +12,7 @@ from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.replication import quorum
 from chronosdb.node.replication.isr import IsrTracker
 from chronosdb.node.replication.options import ReplicationOptions
-from tests.node.replication.cluster import FIRST, World, publish, world
+from tests.node.replication.cluster import FIRST, ReplicaCluster, publish, world
 
 _NODES = "abcde"
 _SYNCED = st.dictionaries(st.sampled_from(_NODES), st.integers(0, 9))
@@ -70,7 +70,7 @@ def test_min_insync_defaults_to_a_majority_except_with_two_replicas(
     assert quorum.default_min_insync(replicas) == smallest
 
 
-def _isr(w: World) -> tuple[str, ...]:
+def _isr(w: ReplicaCluster) -> tuple[str, ...]:
     return w.assignments[FIRST].isr
 
 

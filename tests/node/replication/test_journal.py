@@ -8,10 +8,10 @@ from trio.testing import MockClock
 from chronosdb.node.partition.removal import remove_partition
 from chronosdb.node.replication.messages import AppendItem, BeginItem, PlainPoint, Status
 from chronosdb.wal.journal_replay import read_journal
-from tests.node.replication.cluster import DATA, FIRST, Host, World, publish, world
+from tests.node.replication.cluster import DATA, FIRST, Host, ReplicaCluster, publish, world
 
 
-async def _follower_with_a_journaled_tail(w: World) -> tuple[Host, int]:
+async def _follower_with_a_journaled_tail(w: ReplicaCluster) -> tuple[Host, int]:
     """Return a follower whose leader is dead, and where its uncommitted records begin."""
     leader = await w.leader()
     for name in ("allocates space", "committed"):

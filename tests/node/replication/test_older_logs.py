@@ -18,7 +18,7 @@ from chronosdb.node.runtime.future import Future
 from chronosdb.sched import RetryPolicy
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages import Deliver
-from tests.node.replication.cluster import FIRST, START_MS, World, publish, world
+from tests.node.replication.cluster import FIRST, START_MS, ReplicaCluster, publish, world
 from tests.node.replication.test_follower import SMALL
 
 
@@ -49,7 +49,7 @@ async def begin_group(partition: Partition, name: str) -> None:
     assert await reply.get() is None
 
 
-async def _lead_with_a_longer_log(w: World) -> Partition:
+async def _lead_with_a_longer_log(w: ReplicaCluster) -> Partition:
     """Elect b, and start a group at records that retention has already deleted on a."""
     leader = await w.leader()
     for n in range(40):

@@ -16,7 +16,7 @@ from chronosdb.node.replication.messages import AppendItem, BeginItem, RecordRes
 from chronosdb.node.replication.repair import is_valid_source
 from chronosdb.wal import CorruptRecord, LogOptions, Record
 from chronosdb.wire.errors import NotLeader
-from tests.node.replication.cluster import FIRST, START_MS, Host, World, publish, world
+from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
 
 #: Several segments after some publishes.
 SMALL: Final = LogOptions(segment_bytes=16 * 1024, max_record_bytes=4096, index_interval_bytes=1024)
@@ -27,7 +27,7 @@ TIGHT: Final = replace(
 DIRECTORY: Final = f"/d/partitions/{FIRST.directory}"
 
 
-async def _filled(w: World, events: int = 200) -> None:
+async def _filled(w: ReplicaCluster, events: int = 200) -> None:
     leader = await w.leader()
     for n in range(events):
         assert await publish(leader, f"id-{n}", payload=bytes(100)) == Placement(n)

@@ -304,7 +304,7 @@ async def test_idle_partitions_send_no_requests(autojump_clock: MockClock) -> No
 
 async def test_appends_of_many_partitions_share_a_request(autojump_clock: MockClock) -> None:
     async with world(autojump_clock, "a", "b", partitions=50, start=False) as w:
-        for host in w.machines.values():
+        for host in w.nodes.values():
             await host.start()
         assert w["b"].life is not None
         asked: list[str] = []
@@ -350,7 +350,7 @@ async def test_acknowledged_events_survive_a_power_cut_of_all_nodes(
             assert await publish(leader, f"id-{n}") == Placement(n)
         for host in w.running:
             await host.crash()
-        for host in w.machines.values():
+        for host in w.nodes.values():
             await host.start()
         assert await w.elect()
         leader = await w.leader()
@@ -367,7 +367,7 @@ async def test_a_clean_shutdown_checkpoints_every_replica(autojump_clock: MockCl
         await w.settled()
         for host in list(w.running):
             await host.stop()
-        for host in w.machines.values():
+        for host in w.nodes.values():
             await host.start()
         for host in w.running:
             status = host.replica_manager.status(FIRST)

@@ -8,10 +8,10 @@ from trio.testing import MockClock
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Placement
-from tests.node.replication.cluster import World, publish, world
+from tests.node.replication.cluster import ReplicaCluster, publish, world
 
 
-async def _quiet_leader(w: World) -> Partition:
+async def _quiet_leader(w: ReplicaCluster) -> Partition:
     leader = await w.leader()
     await publish(leader, "allocates space")
     await trio.sleep(1)

@@ -87,7 +87,7 @@ async def test_an_isolated_node_stops_sending(clock):
         name = (await db.webhooks.get("t", "g")).status.node
         await publish(db, 1)
         await net.receiver.until(1)
-        nodes.hosts.isolate(name, [other for other in nodes.nodes if other != name])
+        nodes.cut_off(name)
         await trio.sleep(5)
         assert not net.receiver.streams
         await publish(db, 9, "later")

@@ -150,6 +150,6 @@ async def test_a_commit_is_not_confirmed_without_a_quorum(clock):
         member = await Member.connect(node)
         assert await member.commit(1) is ErrorCode.none
         await trio.sleep(1)
-        node.hosts.isolate(node.name, [name for name in nodes.nodes if name != node.name])
+        nodes.cut_off(node.name)
         assert await member.commit(2) is ErrorCode.not_coordinator
         node.hosts.heal()

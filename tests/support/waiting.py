@@ -1,0 +1,27 @@
+"""Polling for conditions that no event reports."""
+
+import time
+from inspect import isawaitable
+
+import trio
+
+
+async def until(condition, within_s=30, every_s=0.1):
+    """Return the first true result of a plain or async function, or raise TooSlowError."""
+    with trio.fail_after(within_s):
+        while True:
+            result = condition()
+            if isawaitable(result):
+                result = await result
+            if result:
+                return result
+            await trio.sleep(every_s)
+
+
+def block_until(condition, timeout_s=40):
+    """Do what `until` does, without an event loop."""
+    deadline_s = time.monotonic() + timeout_s
+    while not (result := condition()):
+        assert time.monotonic() < deadline_s, "timed out"
+        time.sleep(0.02)
+    return result
