@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import pytest
@@ -21,12 +20,7 @@ from tests.process.harness import (
     publish,
 )
 from tests.process.test_failing_disk import MIB, small_disk
-
-
-async def _until(holds: Callable[[], Awaitable[bool]], within_s: float = 60) -> None:
-    with trio.fail_after(within_s):
-        while not await holds():  # noqa: ASYNC110 - polls another process
-            await trio.sleep(0.2)
+from tests.support.waiting import until
 
 
 @pytest.mark.soak
@@ -52,11 +46,11 @@ async def test_corrupt_records_are_repaired_from_other_replicas(tmp_path: Path) 
         async def mended() -> bool:
             return node.log_text().count("repaired the corrupt record") == 2
 
-        await _until(mended)
+        await until(mended, 60)
         async with connect(cluster.servers, timeout=30) as db:
             await publish(db, tally, events(10, now_ms(), "after"))
             await consume_all(db, tally, timeout_s=60)
-        await _until(lambda: cluster.level(TOPIC))
+        await until(lambda: cluster.level(TOPIC), 60)
         assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
 
 
@@ -90,8 +84,8 @@ async def test_a_node_with_a_full_disk_gives_up_leadership(tmp_path: Path) -> No
                 async def may_lead() -> bool:
                     return "this node may lead" in node.log_text()
 
-                await _until(may_lead)
-                await _until(lambda: cluster.level(TOPIC))
+                await until(may_lead, 60)
+                await until(lambda: cluster.level(TOPIC), 60)
                 await consume_all(db, tally, timeout_s=60)
         assert (tally.altered, tally.early, tally.after_ack) == (0, 0, 0)
         assert len(tally.published) == len(tally.expected)

@@ -13,6 +13,7 @@ import trio
 
 from tests.process.test_dashboard import CHROMIUM, FLAGS, act
 from tests.process.test_http_api import ROOT, client, serving
+from tests.support.waiting import until
 
 NGINX = shutil.which("nginx") or shutil.which("nginx", path="/usr/sbin")
 NGINX_CONF = """
@@ -68,9 +69,7 @@ async def nginx(directory, locations):
     command = [NGINX, "-p", directory, "-c", "nginx.conf", "-e", "stderr"]
     async with trio.open_nursery() as nursery:
         await nursery.start(trio.run_process, command)
-        with trio.fail_after(30):
-            while not (directory / "nginx.pid").exists():  # noqa: ASYNC110 - written once it listens
-                await trio.sleep(0.02)
+        await until((directory / "nginx.pid").exists, every_s=0.02)
         yield f"http://localhost:{port}"
         nursery.cancel_scope.cancel()
 

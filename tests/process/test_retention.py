@@ -11,6 +11,7 @@ import trio
 from chronosdb.client import Client, Event
 from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, NodeProcess, client, log_files, now_ms
+from tests.support.waiting import until
 
 FAR = 6000
 #: Settings that make retention delete segments right after startup.
@@ -62,9 +63,7 @@ async def test_kill_9_while_old_segments_are_carried_and_deleted(start_node: Sta
         await node.kill()
     node = await start_node(*SETTINGS)
     await check(node)
-    with trio.fail_after(60):
-        while len(log_files(node)) > full // 3:  # noqa: ASYNC110 - polls another process
-            await trio.sleep(0.1)
+    await until(lambda: len(log_files(node)) <= full // 3, 60)
     await check(node)
     await node.stop()
     shutil.rmtree(node.data_dir / "views")

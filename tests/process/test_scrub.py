@@ -4,9 +4,9 @@ import pytest
 
 from chronosdb.client import connect
 from chronosdb.node.commands.demo.ledger import Ledger
-from tests.node.scrub.support import until
 from tests.process.cluster_nodes import Cluster
 from tests.process.harness import TOPIC, chronos, events, log_files, now_ms, publish
+from tests.support.waiting import until
 
 
 def overwrite(node, old, new):

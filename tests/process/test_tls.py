@@ -6,7 +6,7 @@ import http.client
 import shutil
 import signal
 import ssl
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, closing, suppress
 from pathlib import Path
 
@@ -22,18 +22,13 @@ from tests.process.cluster_nodes import Cluster
 from tests.process.conftest import StartNode
 from tests.process.harness import TOPIC, NodeProcess, events, free_port, http_get, now_ms
 from tests.support.pki import Pki
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
 
 async def cli(*words: object) -> int:
     return await trio.to_thread.run_sync(run, list(map(str, words)))
-
-
-async def until(condition: Callable[[], Awaitable[bool]]) -> None:
-    with trio.fail_after(60):
-        while not await condition():  # noqa: ASYNC110 - polling another process
-            await trio.sleep(0.2)
 
 
 async def scrape(address: str, pki: Pki, name: str, user: str = "") -> list[float]:
@@ -103,7 +98,7 @@ async def test_a_generated_cluster_changes_its_ca_under_load(tmp_path: Path, mon
             assert await cli("topic", "list", "--server", server) is Exit.UNREACHABLE
             for path in (*new.glob("n?.pem"), *new.glob("n?.key")):
                 shutil.copy(path, old)
-            await until(all_trusted)
+            await until(all_trusted, 60)
         assert not [node for node in nodes if "lost the connection" in node.log_text()]
 
 
@@ -123,11 +118,11 @@ async def test_workers_use_tls_on_every_port_and_reload(tmp_path: Path) -> None:
             return False
 
         pki.renew()
-        await until(renewed)
+        await until(renewed, 60)
         async with publishing(server, tls=pki.ca, token=pki.token):
             pki.renew(days=90)
             workers.send(signal.SIGHUP)
-            await until(renewed)
+            await until(renewed, 60)
         async with connect(server, tls=pki.ca, token=pki.token) as db:
             await db.auth.create_user("prometheus", certificate="prometheus")
         assert await scrape(https, pki, "plaintext", "prometheus") == [0, 0]
@@ -182,7 +177,7 @@ async def test_a_running_cluster_moves_to_tls_and_authentication(tmp_path: Path)
             assert await node.process.stop() == 0
             node.process.options = (*plain[name], "--http", https[name], *pki.options, *options)
             await cluster.start(name)
-            await until(lambda: cluster.level(topic))
+            await until(lambda: cluster.level(topic), 60)
 
     async def no_plaintext() -> bool:
         return [await scrape(one, pki, "plaintext") for one in https.values()] == [[0]] * 3
@@ -194,7 +189,7 @@ async def test_a_running_cluster_moves_to_tls_and_authentication(tmp_path: Path)
             assert not await no_plaintext()
         cluster.pki = pki
         async with publishing(cluster.servers, "second", **cluster.credentials):
-            await until(no_plaintext)
+            await until(no_plaintext, 60)
             await restart_each("second", "--admin-token-file", pki.token_file)
         for tls, error in ((False, TlsError), (pki.ca, AuthError)):
             with pytest.raises(error):

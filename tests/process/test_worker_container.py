@@ -13,6 +13,7 @@ import trio
 from bench.host import free_ports
 from chronosdb.client import Event, connect
 from tests.process.programs import Program
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -103,9 +104,7 @@ async def test_processes_drain_when_their_parent_is_killed(site) -> None:
     with start("app --processes 2") as worker:
         await worker.prints("handles jobs", 2)
         worker.process.kill()
-        with trio.fail_after(20):
-            while worker.output.count("stopped") < 2:  # noqa: ASYNC110
-                await trio.sleep(0.1)
+        await until(lambda: worker.output.count("stopped") >= 2, 20)
 
 
 @pytest.mark.soak

@@ -10,6 +10,7 @@ import trio
 from chronosdb.wire import Row
 from tests.support.in_cluster import Cluster
 from tests.support.raw_client import Delivery, RawClient
+from tests.support.waiting import until
 
 
 @final
@@ -92,9 +93,7 @@ def owners(nodes: Cluster, group: str = "g") -> tuple[str, ...]:
 
 async def assigned(nodes: Cluster, *names: str, group: str = "g") -> tuple[str, ...]:
     """Wait until exactly these members own the partitions, and return the assignment."""
-    with trio.fail_after(60):
-        while set(owners(nodes, group)) != set(names):  # noqa: ASYNC110 - no event to await
-            await trio.sleep(0.05)
+    await until(lambda: set(owners(nodes, group)) == set(names), 60, every_s=0.05)
     return owners(nodes, group)
 
 

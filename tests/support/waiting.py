@@ -1,6 +1,5 @@
 """Polling for conditions that no event reports."""
 
-import time
 from inspect import isawaitable
 
 import trio
@@ -16,12 +15,3 @@ async def until(condition, within_s=30, every_s=0.1):
             if result:
                 return result
             await trio.sleep(every_s)
-
-
-def block_until(condition, timeout_s=40):
-    """Do what `until` does, without an event loop."""
-    deadline_s = time.monotonic() + timeout_s
-    while not (result := condition()):
-        assert time.monotonic() < deadline_s, "timed out"
-        time.sleep(0.02)
-    return result

@@ -10,6 +10,7 @@ import trio
 from chronosdb.client import Event, Reject, RetryLater, Worker, WorkerStuck
 from chronosdb.client.sync import SyncDelivery
 from tests.client.worker.test_worker import db, outcome, run_for, worker_of  # noqa: F401
+from tests.support.waiting import until
 
 # ruff: noqa: F811
 
@@ -51,9 +52,7 @@ async def test_strict_concurrency_waits_for_a_call_that_timed_out(db, unblock) -
         await trio.sleep(5)
         assert calls == ["hang"]
         unblock.set()
-        with trio.fail_after(3600):
-            while "next" not in calls:  # noqa: ASYNC110 - the thread returns in real time
-                await trio.sleep(0.01)
+        await until(lambda: "next" in calls, 3600, every_s=0.01)
 
 
 async def test_a_worker_stops_past_its_limit_of_lost_threads(db, unblock) -> None:

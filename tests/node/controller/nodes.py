@@ -26,6 +26,7 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import ClusterView, CreateTopic, NodeState, TopicInfo
 from tests.node.metadata.cluster import Machine, MetadataCluster, Service, world
 from tests.support.machines import START_MS
+from tests.support.waiting import until
 
 OPTIONS = ControllerOptions()
 
@@ -163,9 +164,7 @@ class Nodes(MetadataCluster):
 
     async def alive(self) -> None:
         """Wait until every running node holds its lease."""
-        with trio.fail_after(30):
-            while not all(node.heartbeats.held for node in self.running):  # noqa: ASYNC110
-                await trio.sleep(0.05)
+        await until(lambda: all(node.heartbeats.held for node in self.running), every_s=0.05)
 
     async def topic(self, partitions: int = 1, replication: int = 3, name: str = "t") -> TopicInfo:
         """Create a topic whose replicas all have the same log position."""
@@ -188,9 +187,7 @@ class Nodes(MetadataCluster):
     async def until(self, condition: Callable[[], object], within_s: float = 10) -> float:
         """Wait for a condition, and return the elapsed seconds."""
         began_s = trio.current_time()
-        with trio.fail_after(within_s):
-            while not condition():  # noqa: ASYNC110 - no event to wait on
-                await trio.sleep(0.01)
+        await until(condition, within_s, every_s=0.01)
         return trio.current_time() - began_s
 
 

@@ -10,6 +10,7 @@ from trio.testing import MockClock
 from tests.support.cluster_consumer import publish
 from tests.support.in_cluster import Cluster, Node, cluster
 from tests.support.raw_client import event
+from tests.support.waiting import until
 
 
 async def test_leadership_returns_only_after_the_rebuild(clock: MockClock) -> None:
@@ -27,9 +28,7 @@ async def test_leadership_returns_only_after_the_rebuild(clock: MockClock) -> No
                 with trio.fail_after(5):
                     await publish(nodes, 0, event(f"s{second}"))
             assert preferred.name in nodes.any.view.topics["t"].isrs[0]
-        with trio.fail_after(20):
-            while nodes.any.view.topics["t"].leaders != (preferred.name,):  # noqa: ASYNC110
-                await trio.sleep(0.1)
+        await until(lambda: nodes.any.view.topics["t"].leaders == (preferred.name,), 20)
 
 
 async def test_failover_skips_a_rebuilding_replica(clock: MockClock) -> None:
@@ -74,9 +73,7 @@ async def test_a_rebuilding_leader_yields_to_a_ready_replica(clock: MockClock) -
         await nodes[first].kill()
         assert (await nodes.wait_for_leaders()).leaders[0] in others
         await nodes[first].start()
-        with trio.fail_after(60):
-            while nodes.any.view.topics["t"].leaders != (first,):  # noqa: ASYNC110
-                await trio.sleep(0.1)
+        await until(lambda: nodes.any.view.topics["t"].leaders == (first,), 60)
         with trio.fail_after(5):
             await publish(nodes, 0, event("s"))
 
@@ -101,7 +98,5 @@ async def _publish_much(nodes: Cluster) -> None:
 
 
 async def _until_in_sync(leader: Node, name: str) -> None:
-    with trio.fail_after(20):
-        while name not in leader.view.topics["t"].isrs[0]:  # noqa: ASYNC110
-            await trio.sleep(0.1)
+    await until(lambda: name in leader.view.topics["t"].isrs[0], 20)
     await trio.sleep(1)

@@ -17,6 +17,7 @@ from tests.support.in_cluster import Node, cluster
 from tests.support.raw_client import event
 from tests.support.schedule_owner import SECOND_MS, spec
 from tests.support.soak import soak
+from tests.support.waiting import until
 
 
 async def test_a_new_leader_survives_topic_deletion_during_schedule_recall(
@@ -64,9 +65,7 @@ async def test_a_new_leader_survives_topic_deletion_while_opening_a_group(clock:
             replicas = node.mode.replica_manager
             replicas.on_led = partial(begins, node, replicas.on_led)
         await nodes[lost].kill()
-        with trio.fail_after(10):
-            while not led:  # noqa: ASYNC110 - no event to wait for
-                await trio.sleep(0.01)
+        await until(lambda: led, 10, every_s=0.01)
         [(new_leader, partition)] = led
         followed = []
         for node in nodes.running:

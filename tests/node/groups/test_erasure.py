@@ -15,10 +15,11 @@ from chronosdb.raft import FeatureLevel
 from tests.node.backup.support import source
 from tests.node.metadata.test_feature_level import install, roll
 from tests.node.partition.support import DAY_MS, HOW, NODE, SHORT, first_offset
-from tests.node.scrub.support import SCRUB, segments, until
+from tests.node.scrub.support import SCRUB, segments
 from tests.support.http_api import Api, everywhere
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
+from tests.support.waiting import until
 
 CANARY = b"canary@example.org"
 FAR_MS = START_MS + 1000 * DAY_MS

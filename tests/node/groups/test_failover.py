@@ -13,15 +13,14 @@ from tests.node.schedules.test_cluster_schedules import assert_all_once, begun
 from tests.support.cluster_consumer import ClusterConsumer, assigned, attached, owners, publish
 from tests.support.in_cluster import Cluster, cluster
 from tests.support.raw_client import Delivery, RawClient, event
+from tests.support.waiting import until
 
 PARTITIONS = 6
 
 
 async def wait_for_failover(nodes: Cluster, lost: str) -> None:
     """Wait until all partitions of node `lost` have failed over."""
-    with trio.fail_after(30):
-        while lost in nodes.any.view.topics["t"].leaders:  # noqa: ASYNC110 - no event to wait for
-            await trio.sleep(0.05)
+    await until(lambda: lost not in nodes.any.view.topics["t"].leaders, every_s=0.05)
     await nodes.wait_for_leaders()
     await trio.sleep(1)
 
@@ -187,9 +186,7 @@ async def test_members_follow_a_leadership_transfer_without_redelivery(clock: Mo
     async with cluster(clock) as nodes:
         info = await nodes.topic(partitions=1)
         a, b = await attached(nodes, "a"), await attached(nodes, "b")
-        with trio.fail_after(10):
-            while not owners(nodes):  # noqa: ASYNC110 - no event to wait for
-                await trio.sleep(0.05)
+        await until(lambda: owners(nodes), 10, every_s=0.05)
         await trio.sleep(2)
         [owner] = owners(nodes)
         mine, others = (a, b) if owner == "a" else (b, a)

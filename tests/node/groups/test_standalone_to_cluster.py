@@ -9,6 +9,7 @@ from chronosdb.client import Client, Conflict
 from chronosdb.node.configuration.config import Address
 from tests.support.in_cluster import Cluster
 from tests.support.seeded_trio import schedule_by
+from tests.support.waiting import until
 
 PARTITIONS = 4
 _FIRST = (("n1", Address("n1", 9001)),)
@@ -42,9 +43,7 @@ async def grow(nodes: Cluster, db: Client) -> None:
         node.settings |= {"join": _FIRST, "cluster_name": n1.mode.cluster_id}
         await node.start()
     await db.cluster.set_replication("t", 3)
-    with trio.fail_after(60):
-        while any(len(isr) < 3 for isr in n1.view.topics["t"].isrs):  # noqa: ASYNC110 - no event to wait for
-            await trio.sleep(0.1)
+    await until(lambda: not any(len(isr) < 3 for isr in n1.view.topics["t"].isrs), 60)
 
 
 async def test_an_existing_consumer_becomes_one_member_on_all_nodes(clock):  # noqa: ARG001

@@ -21,6 +21,7 @@ from chronosdb.raft import (
 from chronosdb.raft.limits import NAME_CHARS_MAX
 from chronosdb.wire.errors import ChronosError, Conflict, Timeout
 from tests.node.metadata.cluster import MetadataCluster, world
+from tests.support.waiting import until
 
 
 async def test_any_node_accepts_commands_and_reads_its_own_writes(
@@ -273,9 +274,7 @@ async def test_an_isolated_non_voter_discovers_a_leader_that_joined_later(
         await trio.sleep(5)
         cluster.nodes["d"] = cut_off
         cluster.hosts.heal()
-        with trio.fail_after(30):
-            while cut_off.metadata.leader != "e":  # noqa: ASYNC110 - no event to wait on
-                await trio.sleep(0.05)
+        await until(lambda: cut_off.metadata.leader == "e", every_s=0.05)
 
 
 async def test_a_restarted_node_discovers_a_leader_that_joined_later(

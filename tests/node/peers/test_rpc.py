@@ -19,6 +19,7 @@ from chronosdb.node.peers.rpc import RpcEndpoint, RpcFailed
 from chronosdb.testing.random_source import Random
 from tests.node.peers.test_connections import Node
 from tests.support.memory_network import MemoryHosts
+from tests.support.waiting import until
 
 
 async def _echo(peer: str, body: bytes) -> bytes:
@@ -78,9 +79,7 @@ async def test_losing_a_peer_fails_pending_requests(autojump_clock):
         nursery.start_soon(call)
         await trio.sleep(0.1)
         hosts.isolate("a", ["b"])
-        with trio.fail_after(5):
-            while a._waiting:  # noqa: ASYNC110 - no event to wait for
-                await trio.sleep(0.1)
+        await until(lambda: not a._waiting, 5)
 
 
 async def test_losing_the_inbound_connection_fails_pending_requests(autojump_clock):
@@ -93,9 +92,7 @@ async def test_losing_the_inbound_connection_fails_pending_requests(autojump_clo
         nursery.start_soon(call)
         await trio.sleep(0.1)
         a._peers._listener.drop("b")
-        with trio.fail_after(2):
-            while a._waiting:  # noqa: ASYNC110 - no event to wait for
-                await trio.sleep(0.01)
+        await until(lambda: not a._waiting, 2, every_s=0.01)
         assert a._peers.is_up("b")
         assert await a.request("b", "echo", b"!") == b"a!"
 

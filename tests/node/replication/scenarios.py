@@ -35,6 +35,7 @@ from chronosdb.wal import (
     Record,
 )
 from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
+from tests.support.waiting import until
 
 _CHAOS_S: Final = 20.0
 _HEAL_S: Final = 120.0
@@ -286,9 +287,9 @@ class Chaos:
                 self.next_id += 1
                 leader = await self.w.leader(within_s=_HEAL_S)
         await self.w.settled(within_s=_HEAL_S)
-        with trio.fail_after(_HEAL_S):
-            while not all(self._is_sound(host) for host in self.w.running):  # noqa: ASYNC110
-                await trio.sleep(1)
+        await until(
+            lambda: all(self._is_sound(host) for host in self.w.running), _HEAL_S, every_s=1
+        )
         for host in self.w.running:
             repairs = host.replica_manager.repairs
             self.life.counts["repaired"] += repairs.records

@@ -32,6 +32,7 @@ from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import LogFailed, LogOptions
 from chronosdb.wire.errors import NotLeader
 from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
+from tests.support.waiting import until
 
 SECOND: Final = PartitionId("t", 1, 1)
 
@@ -290,9 +291,7 @@ async def test_a_replica_that_is_reset_twice_raises_no_alert(autojump_clock):
         w.change(FIRST, isr=("a",))
         await _fill(w, 60)
         await w["b"].start()
-        with trio.fail_after(10):
-            while w["b"].replica_manager.status(FIRST).end_lsn < 4096:  # noqa: ASYNC110
-                await trio.sleep(0.005)
+        await until(lambda: w["b"].replica_manager.status(FIRST).end_lsn >= 4096, 10, every_s=0.005)
         await w["b"].crash()
         assert w["b"].records() == []
         await trio.sleep(2)  # the ids leave the dedup window

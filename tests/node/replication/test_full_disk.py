@@ -14,6 +14,7 @@ from chronosdb.node.runtime.future import await_callback
 from chronosdb.wire.errors import ChronosError
 from tests.node.replication.cluster import FIRST, START_MS, ReplicaCluster, publish, world
 from tests.node.replication.test_follower import SMALL
+from tests.support.waiting import until
 
 
 async def _fill(w: ReplicaCluster, prefix: str, count: int) -> None:
@@ -68,9 +69,7 @@ async def test_a_request_for_an_event_deleted_to_free_space_fails_cleanly(
         w.change(FIRST, isr=("a",))
         await _fill(w, "y", 20)
         await leader.trimmer.run(START_MS + int(trio.current_time() * 1000))
-        with trio.fail_after(10):
-            while w["b"].log().start_lsn == 0:  # noqa: ASYNC110 - no event to wait on
-                await trio.sleep(0.05)
+        await until(lambda: w["b"].log().start_lsn != 0, 10, every_s=0.05)
         await w["a"].crash()
         w["b"].disk.capacity *= 2
         w.change(FIRST, leader="b", epoch=3, isr=("b",))

@@ -1,7 +1,5 @@
 """Helpers for the scrub's tests: a filled topic, its files, and the node's reports."""
 
-import trio
-
 from chronosdb.node.scrub.progress import load_progress
 from tests.support.in_process import DATA_DIR
 
@@ -29,9 +27,3 @@ def progress(node):
 async def corruption(db):
     """List the corrupt logs that `cluster status` reports."""
     return [one for one in (await db.cluster.status()).problems if one.kind == "corrupt_log"]
-
-
-async def until(condition, within_s=30):
-    with trio.fail_after(within_s):
-        while not condition():  # noqa: ASYNC110 - no event reports it
-            await trio.sleep(0.1)

@@ -5,8 +5,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, segments, until
+from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, segments
 from tests.support.in_cluster import cluster
+from tests.support.waiting import until
 
 
 @asynccontextmanager

@@ -11,8 +11,9 @@ from chronosdb.node.scrub.progress import CorruptRange, Progress
 from chronosdb.wal import ViewsCorrupt
 from chronosdb.wal.scrub import STEP_BYTES
 from chronosdb.wire.errors import ChronosError
-from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, progress, segments, until
+from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, progress, segments
 from tests.support.in_process import DATA_DIR, broker
+from tests.support.waiting import until
 
 DAILY = SCRUB | {"scrub_interval_ms": 86_400_000}
 

@@ -23,6 +23,7 @@ from tests.process.harness import NodeDied
 from tests.process.load.members import unreliable
 from tests.process.load.stage import Stage
 from tests.process.load.world import ORDERED, SHARED, TOPIC
+from tests.support.waiting import until
 
 #: A loaded node must sync, and exit after the failure, within this time.
 _FAILED_S_MAX: Final = 30.0
@@ -418,16 +419,12 @@ FAULTS: Final = {
 
 async def _in_sync(stage: Stage) -> None:
     """Wait until all replicas are in sync, or raise trio.TooSlowError."""
-    with trio.fail_after(_IN_SYNC_S_MAX):
-        while not await stage.cluster.level(TOPIC, lagging=True):  # noqa: ASYNC110 - polls
-            await trio.sleep(0.3)
+    await until(lambda: stage.cluster.level(TOPIC, lagging=True), _IN_SYNC_S_MAX, every_s=0.3)
 
 
 async def _stopped(pid: int) -> None:
     """Wait until all threads of a process are stopped, or raise trio.TooSlowError."""
-    with trio.fail_after(_STOPPED_S_MAX):
-        while not _stands_still(pid):  # noqa: ASYNC110 - polls /proc
-            await trio.sleep(0.001)
+    await until(lambda: _stands_still(pid), _STOPPED_S_MAX, every_s=0.001)
 
 
 def _stands_still(pid: int) -> bool:

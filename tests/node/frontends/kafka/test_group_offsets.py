@@ -9,6 +9,7 @@ from tests.node.partition.support import HOW, NODE, SHORT, days, first_offset, r
 from tests.support.in_process import topic_broker
 from tests.support.kafka import LISTEN, kafka_broker, kafka_cluster
 from tests.support.kafka_member import Member, coordinator, stable_pair
+from tests.support.waiting import until
 
 
 @HOW
@@ -121,9 +122,7 @@ async def leading_coordinator(nodes):
     node = await coordinator(nodes)
     async with nodes.library() as db:
         await db.cluster.transfer(node.name, topic="t")
-    with trio.fail_after(60):
-        while node.view.topics["t"].leaders[0] != node.name:  # noqa: ASYNC110
-            await trio.sleep(0.5)
+    await until(lambda: node.view.topics["t"].leaders[0] == node.name, 60, every_s=0.5)
     return node
 
 
