@@ -21,7 +21,7 @@ from chronosdb.raft import (
     Replica,
     Result,
 )
-from tests.raft.world import World
+from tests.raft.cluster import RaftCluster
 
 SECONDS = 60.0
 TOPICS_MAX = 150
@@ -31,7 +31,7 @@ VOTERS_MAX = 5
 class Nemesis:
     """Generates load and injects random faults."""
 
-    def __init__(self, world: World) -> None:
+    def __init__(self, world: RaftCluster) -> None:
         self.world = world
         #: In half of the runs, voter changes arrive faster than they can commit.
         self.is_rapid = world.rng.random() < 0.5
@@ -179,9 +179,9 @@ class Nemesis:
         return True
 
 
-def run(seed: int, voters: int = 3) -> World:
+def run(seed: int, voters: int = 3) -> RaftCluster:
     """Simulate one cluster; raise AssertionError if an invariant is violated."""
-    world = World(seed, voters)
+    world = RaftCluster(seed, voters)
     nemesis = Nemesis(world)
     world.at(0.5, nemesis.load)
     world.at(2.0, nemesis.inject)
@@ -192,12 +192,12 @@ def run(seed: int, voters: int = 3) -> World:
         disk._fail_at = None
     for name in sorted(world.disks.keys() - world.replicas.keys()):
         world.boot(name)
-    world.run(SECONDS + 40.0)
+    world.run(40.0)
     _check(world)
     return world
 
 
-def _check(world: World) -> None:
+def _check(world: RaftCluster) -> None:
     leaders = [r for r in world.replicas.values() if r.is_leader]
     assert len(leaders) == 1, f"{len(leaders)} leaders after everything was healed"
     (leader,) = leaders

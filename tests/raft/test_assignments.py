@@ -12,7 +12,8 @@ from chronosdb.raft import (
     Status,
     limits,
 )
-from tests.raft.test_state import Machine, copied
+from tests.raft.machine import Machine
+from tests.raft.test_state import copied
 
 
 def test_assignment_requires_the_current_generation():

@@ -22,7 +22,7 @@ from pysyncobj.version import VERSION
 from chronosdb.raft.consensus import codec, facades, library, messages
 from chronosdb.raft.errors import OutcomeUnknownError, RefusedError
 from tests.raft.fake_storage import MemoryStorage
-from tests.raft.harness import Single
+from tests.raft.single import Single
 
 PART = Path(__file__).parents[2] / "raft"
 PRIVATE = {

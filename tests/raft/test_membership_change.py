@@ -15,38 +15,24 @@ from chronosdb.raft import (
 )
 from chronosdb.raft.disk.snapshot import decode_snapshot
 from tests.raft import chaos
+from tests.raft.cluster import Endpoint, RaftCluster
 from tests.raft.fake_storage import MemoryStorage
-from tests.raft.world import Endpoint, World
 
 
-def _world(voters: int = 3, seed: int = 1) -> World:
-    world = World(seed, voters)
+def _world(voters: int = 3, seed: int = 1) -> RaftCluster:
+    world = RaftCluster(seed, voters)
     world.options = world.options.__class__(compact_entries=8)
     world.delays_s = (0.0005, 0.002)
     world.run(6)
     return world
 
 
-def _leader(world: World) -> tuple[str, Replica]:
-    (found,) = [(name, r) for name, r in world.replicas.items() if r.is_leader]
-    return found
+def _change(world: RaftCluster, *voters: str) -> Outcome:
+    _, leader = world.leader()
+    return world.do(ChangeVoters(tuple(sorted(voters)), leader.voters_base))
 
 
-def _do(world: World, command: object) -> Outcome:
-    name, _ = _leader(world)
-    world.submit(name, command, f"label {world.seq}")
-    label = f"label {world.seq - 1}"
-    world.run(world.now_s + 1)
-    (outcome,) = world.outcomes[label]
-    return outcome
-
-
-def _change(world: World, *voters: str) -> Outcome:
-    _, leader = _leader(world)
-    return _do(world, ChangeVoters(tuple(sorted(voters)), leader.voters_base))
-
-
-def _bootstrapped(seed: int = 1) -> World:
+def _bootstrapped(seed: int = 1) -> RaftCluster:
     world = _world(seed=seed)
     _change(world, *world.first)
     return world
@@ -66,12 +52,12 @@ def test_the_first_change_must_record_the_initial_voters():
 def test_a_new_node_catches_up_before_it_votes():
     world = _bootstrapped()
     for n in range(20):
-        _do(world, CreateTopic(f"t{n}", 1))
+        world.do(CreateTopic(f"t{n}", 1))
     refused = _change(world, *world.first, "n3")
     assert isinstance(refused, RefusedError)
     assert "n3 is not connected" in str(refused)
     world.boot("n3")
-    world.run(world.now_s + 2)
+    world.run(2)
     assert len(world.replicas["n3"].view.topics) == 20
     assert not world.replicas["n3"].is_leader
     _change(world, *world.first, "n3")
@@ -81,42 +67,42 @@ def test_a_new_node_catches_up_before_it_votes():
 def test_a_learner_never_stands_for_election():
     world = _bootstrapped()
     world.boot("n3")
-    world.run(world.now_s + 2)
+    world.run(2)
     term = world.replicas["n3"].term
     for name in world.first:
         world.crash(name)
-    world.run(world.now_s + 30)
+    world.run(30)
     assert world.replicas["n3"].term == term
     assert not world.replicas["n3"].is_leader
 
 
 def test_removing_voters_shrinks_the_quorum():
     world = _bootstrapped()
-    name, _ = _leader(world)
+    name, _ = world.leader()
     gone = next(n for n in world.first if n != name)
     world.crash(gone)
-    world.run(world.now_s + 1)
+    world.run(1)
     _change(world, *(n for n in world.first if n != gone))
     third = next(n for n in world.first if n not in {name, gone})
     _change(world, name)
     world.crash(third)
-    assert not isinstance(_do(world, CreateTopic("alone", 1)), RefusedError)
+    assert not isinstance(world.do(CreateTopic("alone", 1)), RefusedError)
 
 
 def test_a_leader_cannot_remove_its_own_vote():
     world = _bootstrapped()
-    name, _ = _leader(world)
+    name, _ = world.leader()
     outcome = _change(world, *(n for n in world.first if n != name))
     assert "transfer the leadership first" in str(outcome)
 
 
 def test_a_leadership_is_transferred_at_once():
     world = _bootstrapped()
-    name, leader = _leader(world)
+    name, leader = world.leader()
     target = next(n for n in world.first if n != name)
     leader.transfer(target)
-    world.run(world.now_s + 0.3)
-    assert _leader(world)[0] == target
+    world.run(0.3)
+    assert world.leader()[0] == target
     with pytest.raises(RefusedError):
         leader.transfer(name)
 
@@ -124,16 +110,16 @@ def test_a_leadership_is_transferred_at_once():
 def test_leadership_transfer_requires_a_caught_up_voter():
     world = _bootstrapped()
     world.boot("n3")
-    world.run(world.now_s + 1)
-    _, leader = _leader(world)
+    world.run(1)
+    _, leader = world.leader()
     for non_voter in ("n3", "n9"):
         with pytest.raises(RefusedError, match="another voter that has caught up"):
             leader.transfer(non_voter)
 
 
-def _isolated_leader_changes(world: World) -> tuple[str, Replica, tuple[str, ...]]:
+def _isolated_leader_changes(world: RaftCluster) -> tuple[str, Replica, tuple[str, ...]]:
     """Isolate the leader and make it append a voter change."""
-    name, leader = _leader(world)
+    name, leader = world.leader()
     for other in world.first:
         if other != name:
             world.cut |= {(name, other), (other, name)}
@@ -158,15 +144,15 @@ def test_a_change_waits_until_the_one_before_is_committed():
 def test_an_overruled_change_is_undone():
     world = _bootstrapped()
     name, leader, _ = _isolated_leader_changes(world)
-    world.run(world.now_s + 6)
+    world.run(6)
     world.cut.clear()
     for other in world.first:
         if other != name:
             world.connect(name, other)
             world.connect(other, name)
-    world.run(world.now_s + 6)
+    world.run(6)
     assert leader.voters == world.first
-    assert _leader(world)[1].view == leader.view
+    assert world.leader()[1].view == leader.view
 
 
 def test_a_snapshot_has_the_voters_as_of_its_end():
@@ -181,7 +167,7 @@ def test_a_snapshot_has_the_voters_as_of_its_end():
 
 def test_only_voters_votes_count():
     world = _bootstrapped()
-    leader_name, leader = _leader(world)
+    leader_name, leader = world.leader()
     name, other = (n for n in world.first if n != leader_name)
     replica = world.replicas[name]
     for peer in (leader_name, other):
@@ -208,8 +194,8 @@ def test_a_snapshot_that_comes_late_discards_no_entries():
     """G6: the duplicate arrives after the follower has acknowledged later entries."""
     world = _bootstrapped()
     for n in range(20):
-        _do(world, CreateTopic(f"t{n}", 1))
-    name, leader = _leader(world)
+        world.do(CreateTopic(f"t{n}", 1))
+    name, leader = world.leader()
     follower = next(n for n in world.first if n != name)
     image = world.disks[name].files["d/snapshot"].cached
     replica = world.replicas[follower]
@@ -226,8 +212,8 @@ def test_a_snapshot_that_is_ignored_commits_nothing():
     """G2b: the follower's last entry may differ from the one that the leader committed."""
     world = _bootstrapped()
     for n in range(20):
-        _do(world, CreateTopic(f"t{n}", 1))
-    name, leader = _leader(world)
+        world.do(CreateTopic(f"t{n}", 1))
+    name, leader = world.leader()
     follower = next(n for n in world.first if n != name)
     image = world.disks[name].files["d/snapshot"].cached
     replica, term = world.replicas[follower], leader.term
@@ -247,8 +233,8 @@ def test_a_snapshot_that_is_ignored_commits_nothing():
 def test_a_snapshot_with_a_missing_chunk_is_not_installed(chunks):
     world = _bootstrapped()
     for n in range(20):
-        _do(world, CreateTopic(f"t{n}", 1))
-    name, leader = _leader(world)
+        world.do(CreateTopic(f"t{n}", 1))
+    name, leader = world.leader()
     image = world.disks[name].files["d/snapshot"].cached
     third = len(image) // 3
     fresh = Replica(
@@ -273,7 +259,7 @@ def test_a_snapshot_with_a_missing_chunk_is_not_installed(chunks):
 
 def test_a_stalled_follower_asks_for_no_votes():
     world = _bootstrapped()
-    leader_name, _ = _leader(world)
+    leader_name, _ = world.leader()
     follower = next(n for n in world.first if n != leader_name)
     asked: list[tuple[str, str]] = []
 
@@ -294,13 +280,13 @@ def test_a_stalled_follower_asks_for_no_votes():
 
 def test_nodes_that_always_tick_late_still_elect_a_leader():
     world = _bootstrapped()
-    name, _ = _leader(world)
+    name, _ = world.leader()
     world.crash(name)
     for _ in range(40):
-        world.run(world.now_s + 0.3)
+        world.run(0.3)
         for replica in world.replicas.values():
             replica.resume()
-    assert _leader(world)[0] != name
+    assert world.leader()[0] != name
 
 
 @pytest.mark.slow

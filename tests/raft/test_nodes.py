@@ -21,7 +21,7 @@ from chronosdb.raft import (
     Status,
 )
 from chronosdb.raft.machine.nodes import Nodes
-from tests.raft.test_state import Machine
+from tests.raft.machine import Machine
 
 
 def test_an_admitted_node_gets_no_replicas_until_alive():

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from chronosdb.raft import BumpEpochs, CreateTopic, NodeState
 from tests.raft.fake_storage import MemoryStorage, _Inode
-from tests.raft.harness import Single
+from tests.raft.single import Single
 
 DIRECTORY = Path(__file__).parent / "written_by_0_1"
 

@@ -19,7 +19,7 @@ from chronosdb.raft import (
     Result,
     Status,
 )
-from tests.raft.test_state import Machine
+from tests.raft.machine import Machine
 
 
 class Cluster(Machine):

@@ -13,7 +13,7 @@ import pytest
 
 from chronosdb.raft import CreateTopic, Options
 from chronosdb.wal import OsDisk
-from tests.raft.harness import Single
+from tests.raft.single import Single
 
 ROOT = Path(__file__).parents[2]
 OPTIONS = Options(compact_entries=50)

@@ -23,8 +23,9 @@ from chronosdb.raft import (
     StorageCorruptError,
 )
 from chronosdb.raft.disk.snapshot import SnapshotFile
+from tests.raft.cluster import RaftCluster
 from tests.raft.fake_storage import MemoryStorage
-from tests.raft.harness import Cluster, Single, settled
+from tests.raft.single import Single, settled
 
 
 def test_a_sole_voter_leads_and_is_ready_after_one_tick():
@@ -135,10 +136,10 @@ def test_too_many_commands_in_flight_are_refused():
 
 
 def test_a_follower_refuses_at_once():
-    cluster = Cluster({"a": MemoryStorage(), "b": MemoryStorage(), "c": MemoryStorage()})
+    cluster = RaftCluster()
     outcomes: list[Outcome] = []
-    cluster.replicas["a"].submit(Request("c", 1, 1, Noop()), outcomes.append)
-    cluster.replicas["a"].tick()
+    cluster.replicas["n0"].submit(Request("c", 1, 1, Noop()), outcomes.append)
+    cluster.replicas["n0"].tick()
     assert isinstance(outcomes[0], RefusedError)
 
 

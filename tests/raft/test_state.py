@@ -31,19 +31,8 @@ from chronosdb.raft import (
 )
 from chronosdb.raft.machine.encoding import encode
 from chronosdb.raft.machine.state import ClusterState
+from tests.raft.machine import Machine
 from tests.raft.strategies import requests
-
-
-class Machine:
-    """A ClusterState that numbers requests and log entries automatically."""
-
-    def __init__(self) -> None:
-        self.state = ClusterState()
-        self.index = 0
-
-    def do(self, command: Command, *, ts_ms: int = 1_000) -> Result:
-        self.index += 1
-        return self.state.apply(Request("c", self.index, ts_ms, command), self.index)
 
 
 def _epochs(before: ClusterView, after: ClusterView) -> Iterator[tuple[int, int]]:

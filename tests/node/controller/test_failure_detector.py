@@ -15,7 +15,7 @@ from chronosdb.node.controller.messages import ClockReading, Heartbeat
 from chronosdb.node.controller.voters import next_voter
 from chronosdb.raft import AdmitNode, ChangeVoters, ClusterView, RegisterIncarnation, SetNodeState
 from chronosdb.raft.machine.view import NodeState
-from tests.raft.test_state import Machine
+from tests.raft.machine import Machine
 
 FENCE_S = 1.5
 

@@ -15,7 +15,7 @@ from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import BumpEpochs, ClusterView, Command, CreateTopic, RegisterNode
 from chronosdb.testing.clock import WallClock
-from tests.raft.test_state import Machine
+from tests.raft.machine import Machine
 
 OPTIONS = ControllerOptions()
 

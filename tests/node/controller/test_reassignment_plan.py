@@ -34,7 +34,7 @@ from chronosdb.raft import (
     TopicInfo,
 )
 from chronosdb.testing.random_source import Random
-from tests.raft.test_state import Machine
+from tests.raft.machine import Machine
 
 IN_FLIGHT = 3
 

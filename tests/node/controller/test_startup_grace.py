@@ -19,7 +19,7 @@ from chronosdb.node.replication.messages import FenceRequest, FenceResponse
 from chronosdb.raft import RegisterIncarnation, SetNodeState
 from chronosdb.raft.machine.view import NodeState
 from tests.node.controller.nodes import nodes
-from tests.raft.test_state import Machine
+from tests.raft.machine import Machine
 
 _FENCE_S = 1.5
 _NOBODY: Mapping[str, float] = {}

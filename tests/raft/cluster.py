@@ -27,8 +27,7 @@ from chronosdb.raft import (
     Result,
 )
 from tests.raft.fake_storage import MemoryStorage
-
-TICK_S = 0.05
+from tests.raft.single import TICK_S
 
 
 class SmallBatches(Options):
@@ -41,7 +40,7 @@ class SmallBatches(Options):
 class Endpoint:
     """One node's `chronosdb.raft.Transport`."""
 
-    def __init__(self, world: World, name: str) -> None:
+    def __init__(self, world: RaftCluster, name: str) -> None:
         self._world = world
         self._name = name
 
@@ -52,10 +51,11 @@ class Endpoint:
         return self._world.in_flight[self._name, peer] < 64
 
 
-class World:
+class RaftCluster:
     """Simulated nodes, disks and links, all driven by one seed."""
 
-    def __init__(self, seed: int, voters: int) -> None:
+    def __init__(self, seed: int = 1, voters: int = 3, options: Options | None = None) -> None:
+        """With `options`, the links are fast. Otherwise the seed chooses both."""
         self.rng = random.Random(seed)
         self.now_s = 0.0
         self.events: list[tuple[float, int, Callable[[], None]]] = []
@@ -63,6 +63,9 @@ class World:
         compact_entries = self.rng.choice([8, 30, 5_000])
         self.options = SmallBatches(compact_entries=compact_entries, batch_bytes=256)
         self.delays_s = self.rng.choice([(0.0005, 0.002), (0.001, 0.15)])
+        if options is not None:
+            self.options = options
+            self.delays_s = (0.0005, 0.002)
         self.disks: dict[str, MemoryStorage] = {}
         self.replicas: dict[str, Replica] = {}
         self.stalled: dict[str, float] = {}
@@ -91,7 +94,8 @@ class World:
         self.count += 1
         heapq.heappush(self.events, (self.now_s + delay_s, self.count, event))
 
-    def run(self, until_s: float) -> None:
+    def run(self, seconds: float) -> None:
+        until_s = self.now_s + seconds
         while self.events and self.events[0][0] <= until_s:
             self.now_s, _, event = heapq.heappop(self.events)
             event()
@@ -156,6 +160,7 @@ class World:
         arrival_s = max(self.now_s + self.rng.uniform(*self.delays_s), self.arrival_s[pair] + 1e-6)
         self.arrival_s[pair] = arrival_s
         self.in_flight[pair] += 1
+        assert self.in_flight[pair] < 10_000 or peer in self.stalled, f"{sender} floods {peer}"
         blob = msgpack.packb(message)
         self.at(arrival_s - self.now_s, partial(self.deliver, pair, self.epoch[pair], blob))
         return True
@@ -210,6 +215,19 @@ class World:
         state = crc32(msgpack.packb(replica._state.to_plain()))
         known = self.states.setdefault(index, state)
         assert known == state, f"{name} differs at entry {index}"
+
+    def leader(self) -> tuple[str, Replica]:
+        """Return the leader and its name; fail unless there is exactly one."""
+        (found,) = [(name, one) for name, one in self.replicas.items() if one.is_leader]
+        return found
+
+    def do(self, command: Any, seconds: float = 1) -> Outcome:
+        """Submit a command to the leader, and return the outcome that it has after some time."""
+        label = f"label {self.seq}"
+        self.submit(self.leader()[0], command, label)
+        self.run(seconds)
+        (outcome,) = self.outcomes[label]
+        return outcome
 
     def submit(self, name: str, command: Any, label: str) -> None:
         self.seq += 1
