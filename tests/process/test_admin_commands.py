@@ -5,11 +5,11 @@ from __future__ import annotations
 import json
 
 import pytest
+import trio
 
 from chronosdb.client import connect
 from tests.process.conftest import StartNode
 from tests.process.harness import chronos
-from tests.support.waiting import until
 
 
 @pytest.mark.soak
@@ -25,7 +25,9 @@ async def test_dead_letter_and_group_commands(start_node: StartNode) -> None:
                 await (await anext(events)).nack(reason="no such account")
             busy = await chronos("group", "delete", "orders", "billing", "--yes", node=node)
             assert (busy.code, busy.err.count("\n")) == (5, 1)
-        await until(lambda: len([x async for x in db.dlq.list("orders")]) >= 3, 10, every_s=0.01)
+        with trio.fail_after(10):
+            while len([x async for x in db.dlq.list("orders")]) < 3:  # noqa: ASYNC110 - another process
+                await trio.sleep(0.01)
     shown = await chronos("dlq", "list", "orders", node=node)
     assert shown.out.count("group=billing  1 attempt: no such account\n") == 3
     one = await chronos("dlq", "redrive", "orders", "order-1", node=node)
