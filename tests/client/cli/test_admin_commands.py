@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import io
 import json
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from chronosdb.client import (
-    Client,
     DeadLetter,
     GroupInfo,
     GroupMember,
@@ -20,10 +18,10 @@ from chronosdb.client import (
     GroupPartition,
     GroupSummary,
 )
-from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 from chronosdb.client.cli.values import format_age
 from chronosdb.wire.errors import Conflict
+from tests.client.cli.stub_client import StubClient
 
 NOW_MS = 1_900_000_000_000
 LETTER = DeadLetter(
@@ -53,21 +51,11 @@ GROUP = GroupInfo(
 
 
 @dataclass
-class RecordingClient:
+class RecordingClient(StubClient):
     """A stub client that records every call."""
 
     calls: list[tuple[Any, ...]] = field(default_factory=list)
     letters: list[DeadLetter] = field(default_factory=lambda: [LETTER])
-
-    @asynccontextmanager
-    async def connect(
-        self,
-        addresses: str,
-        *,
-        timeout: float,  # noqa: ASYNC109 - matches the client API
-    ) -> AsyncIterator[Client]:
-        assert (addresses, timeout) == ("127.0.0.1:9000", 10)
-        yield cast("Client", self)
 
     @property
     def dlq(self) -> RecordingClient:
@@ -120,51 +108,41 @@ def stub() -> RecordingClient:
 
 
 @pytest.fixture
-def chronos(stub: RecordingClient) -> Callable[..., int]:
-    return lambda *argv: run(argv, connect=stub.connect)
+def connect(stub: RecordingClient):
+    return stub.connect
 
 
-def test_group_list_prints_a_table(
-    chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert chronos("group", "list", "orders") is Exit.OK
-    assert capsys.readouterr().out.splitlines() == [
+def test_group_list_prints_a_table(chronos) -> None:
+    assert chronos("group list orders").lines == [
         "group\tmode\tmembers\tlag\tcreated\tleased\tretrying",
         "billing\tshared\t1\t3\t2030-03-17T17:46:40.000Z\t1\t2",
     ]
 
 
-def test_group_show_as_text_and_json(
-    chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert chronos("group", "show", "orders", "billing") is Exit.OK
-    shown = capsys.readouterr().out
+def test_group_show_as_text_and_json(chronos) -> None:
+    shown = chronos("group show orders billing").out
     assert "lag           3 events, the oldest due 1m 30s ago\n" in shown
     assert "0\t5\t9\t3\t1m 30s\t1\t1\n" in shown
     assert "4\tworker-1\t0,1\t1\t250\n" in shown
-    assert chronos("group", "show", "orders", "billing", "--json") is Exit.OK
-    found = json.loads(capsys.readouterr().out)
+    found = json.loads(chronos("group show orders billing --json").out)
     assert (found["group"], found["lag"], found["lag_ms"]) == ("billing", 3, 90_000)
     assert found["partitions"][0]["position"] == 5
     assert found["members"][0]["client"] == "worker-1"
 
 
-def test_group_reset_options(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert chronos("group", "reset", "orders", "billing", "--to", "earliest", "--dry-run") == 0
-    out, err = capsys.readouterr()
+def test_group_reset_options(chronos, stub: RecordingClient) -> None:
+    out, err = chronos("group reset orders billing --to earliest --dry-run")
     assert out.splitlines()[1] == "0\t5\t0\t9"
     assert "nothing was changed" in err
-    assert chronos("group", "reset", "orders", "billing", "--to", str(NOW_MS), "--force") == 0
+    chronos("group reset orders billing --to", NOW_MS, "--force")
     dry = {"to": "earliest", "dry_run": True, "force": False}
     forced = {"to": NOW_MS, "dry_run": False, "force": True}
     assert stub.calls == [
         ("reset", "orders", "billing", dry),
         ("reset", "orders", "billing", forced),
     ]
-    assert chronos("group", "reset", "orders", "billing") is Exit.USAGE
-    assert chronos("group", "reset", "orders", "billing", "--to", "yesterday") is Exit.USAGE
+    chronos("group reset orders billing", code=Exit.USAGE)
+    chronos("group reset orders billing --to yesterday", code=Exit.USAGE)
 
 
 class Terminal(io.StringIO):
@@ -184,78 +162,63 @@ class Terminal(io.StringIO):
     ids=" ".join,
 )
 def test_deletion_requires_confirmation(
-    chronos: Callable[..., int],
-    stub: RecordingClient,
-    monkeypatch: pytest.MonkeyPatch,
-    words: tuple[str, ...],
+    chronos, stub: RecordingClient, monkeypatch: pytest.MonkeyPatch, words: tuple[str, ...]
 ) -> None:
     monkeypatch.setattr("sys.stdin", io.StringIO())
-    assert chronos(*words) is Exit.USAGE
+    chronos(*words, code=Exit.USAGE)
     monkeypatch.setattr("sys.stdin", Terminal("n\n"))
-    assert chronos(*words) is Exit.INTERRUPTED
+    chronos(*words, code=Exit.INTERRUPTED)
     assert stub.calls == []
     monkeypatch.setattr("sys.stdin", Terminal("y\n"))
-    assert chronos(*words) is Exit.OK
-    assert chronos(*words, "--yes") is Exit.OK
+    chronos(*words)
+    chronos(*words, "--yes")
     assert len(stub.calls) == 2
 
 
-def test_a_group_in_use_is_a_conflict(
-    chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert chronos("group", "delete", "orders", "busy", "--yes") is Exit.CONFLICT
-    assert "stop them first" in capsys.readouterr().err
+def test_a_group_in_use_is_a_conflict(chronos) -> None:
+    assert "stop them first" in chronos("group delete orders busy --yes", code=Exit.CONFLICT).err
 
 
-def test_dlq_list_prints_one_escaped_line_per_letter(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert chronos("dlq", "list", "orders", "--group", "billing", "--limit", "5") is Exit.OK
-    out, err = capsys.readouterr()
+def test_dlq_list_prints_one_escaped_line_per_letter(chronos, stub: RecordingClient) -> None:
+    out, err = chronos("dlq list orders --group billing --limit 5")
     assert out == (
         "2030-03-17T17:47:40.000Z  pay-42  group=billing  5 attempts: no such\\naccount\n"
     )
     assert err == "1 dead letter\n"
     assert stub.calls == [("list", "orders", {"group": "billing", "limit": 5})]
-    chronos("dlq", "list", "orders", "--json")
-    found = json.loads(capsys.readouterr().out)
+    found = json.loads(chronos("dlq list orders --json").out)
     assert (found["id"], found["message_id"], found["attempts"]) == ("dlq-1", "pay-42", 5)
     assert (found["payload_b64"], found["key"], found["meta"]) == ("/w==", "u7", {"k": "v"})
 
 
-def test_dlq_show_finds_a_letter_by_message_id(
-    chronos: Callable[..., int], capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert chronos("dlq", "show", "orders", "pay-42") is Exit.OK
-    assert "failed       2030-03-17T17:47:40.000Z in group billing\n" in capsys.readouterr().out
-    assert chronos("dlq", "show", "orders", "pay-43") is Exit.NOT_FOUND
-    assert "pay-43" in capsys.readouterr().err
+def test_dlq_show_finds_a_letter_by_message_id(chronos) -> None:
+    assert (
+        "failed       2030-03-17T17:47:40.000Z in group billing\n"
+        in chronos("dlq show orders pay-42").out
+    )
+    assert "pay-43" in chronos("dlq show orders pay-43", code=Exit.NOT_FOUND).err
 
 
-def test_dlq_redrive_selects_by_id_group_or_all(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: pytest.CaptureFixture[str]
-) -> None:
-    assert chronos("dlq", "redrive", "orders", "a", "b", "--rate", "10") is Exit.OK
-    assert chronos("dlq", "redrive", "orders", "--group", "billing", "--json") is Exit.OK
-    assert chronos("dlq", "redrive", "orders", "--all") is Exit.OK
-    out = capsys.readouterr().out.splitlines()
-    assert out[0] == out[2] == "redriven 1 dead letter"
-    assert json.loads(out[1]) == {"topic": "orders", "redriven": 1}
+def test_dlq_redrive_selects_by_id_group_or_all(chronos, stub: RecordingClient) -> None:
+    assert chronos("dlq redrive orders a b --rate 10").out == "redriven 1 dead letter\n"
+    [answer] = chronos("dlq redrive orders --group billing --json").json
+    assert answer == {"topic": "orders", "redriven": 1}
+    assert chronos("dlq redrive orders --all").out == "redriven 1 dead letter\n"
     options = [call[2] for call in stub.calls]
     assert options == [
         {"ids": ("a", "b"), "group": None, "rate": 10.0},
         {"ids": None, "group": "billing", "rate": None},
         {"ids": None, "group": None, "rate": None},
     ]
-    assert chronos("dlq", "redrive", "orders") is Exit.USAGE
+    chronos("dlq redrive orders", code=Exit.USAGE)
     stub.letters.clear()
-    assert chronos("dlq", "redrive", "orders", "a") is Exit.NOT_FOUND
+    chronos("dlq redrive orders a", code=Exit.NOT_FOUND)
 
 
-def test_dlq_purge_requires_a_selection(chronos: Callable[..., int], stub: RecordingClient) -> None:
-    assert chronos("dlq", "purge", "orders", "--before", str(NOW_MS), "--yes") is Exit.OK
+def test_dlq_purge_requires_a_selection(chronos, stub: RecordingClient) -> None:
+    chronos("dlq purge orders --before", NOW_MS, "--yes")
     assert stub.calls == [("purge", "orders", {"ids": None, "group": None, "before": NOW_MS})]
-    assert chronos("dlq", "purge", "orders", "--yes") is Exit.USAGE
+    chronos("dlq purge orders --yes", code=Exit.USAGE)
 
 
 @pytest.mark.parametrize(

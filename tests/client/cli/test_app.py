@@ -13,12 +13,11 @@ import click
 import pytest
 from click.testing import CliRunner
 
-from chronosdb.client import TopicInfo
+from chronosdb.client import Client, TopicInfo
 from chronosdb.client.cli import app
 from chronosdb.client.cli.app import chronos, run
 from chronosdb.client.cli.exits import Exit
 from chronosdb.node.configuration.setting_sources import COMMAND_VARIABLES
-from tests.client.cli.fake_broker import FakeBroker
 
 CHRONOS = str(Path(sys.executable).parent / "chronos")
 
@@ -122,17 +121,14 @@ def test_commands_run_with_closed_standard_streams(
     assert "bug" not in done.stderr
 
 
-def test_ctrl_c_exits_silently_with_code_130(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_ctrl_c_exits_silently_with_code_130(broker, monkeypatch, capsys) -> None:
+    describe = Client.topic
 
-    class Interrupting(FakeBroker):
-        async def topic(self, name: str) -> TopicInfo:
-            signal.raise_signal(signal.SIGINT)
-            return await super().topic(name)
+    async def interrupted(db: Client, name: str) -> TopicInfo:
+        signal.raise_signal(signal.SIGINT)
+        return await describe(db, name)
 
-    broker = Interrupting()
-    run(["topic", "create", "orders"], connect=broker.connect)
+    monkeypatch.setattr(Client, "topic", interrupted)
     reader, writer = os.pipe()
     # Closing the writer lets the abandoned thread end.
     with os.fdopen(reader) as stdin, os.fdopen(writer, "w"):

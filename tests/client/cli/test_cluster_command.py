@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import stat
-from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -14,7 +13,6 @@ from msgspec.structs import replace
 
 from chronosdb.client import NodeStats
 from chronosdb.client.cli import cluster as commands
-from chronosdb.client.cli.app import run
 from chronosdb.client.cli.cluster_files import Plan, node_file, parse_nodes
 from chronosdb.client.cli.exits import Exit
 from chronosdb.node.configuration.config import Config, load_config
@@ -130,16 +128,12 @@ def stub(monkeypatch: pytest.MonkeyPatch) -> RecordingClient:
 
 
 @pytest.fixture
-def chronos(stub: RecordingClient) -> Callable[..., int]:
-    return lambda *argv: run(["cluster", *argv], connect=stub.connect)
+def connect(stub: RecordingClient):
+    return stub.connect
 
 
-Capture = pytest.CaptureFixture[str]
-
-
-def test_status_of_a_healthy_cluster(chronos: Callable[..., int], capsys: Capture) -> None:
-    assert chronos("status") is Exit.OK
-    assert capsys.readouterr().out.splitlines() == [
+def test_status_of_a_healthy_cluster(chronos) -> None:
+    assert chronos("cluster status").lines == [
         "cluster       blue, as reported by n1",
         "metadata      led by n2; voters n1, n2, n3",
         "partitions    6: all led, all in sync",
@@ -151,12 +145,9 @@ def test_status_of_a_healthy_cluster(chronos: Callable[..., int], capsys: Captur
     ]
 
 
-def test_status_of_a_degraded_cluster(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
+def test_status_of_a_degraded_cluster(chronos, stub: RecordingClient) -> None:
     stub.state = DEGRADED
-    assert chronos("status", "--topic", "t") is Exit.OK
-    lines = capsys.readouterr().out.splitlines()
+    lines = chronos("cluster status --topic t").lines
     assert lines[1] == "metadata      without a leader; voters n1, n2"
     assert lines[2] == (
         "partitions    1,200: 1 without a leader, 4 with too few replicas in sync, 2 on the move"
@@ -186,26 +177,21 @@ SINGLE = ProblemKind.SINGLE_REPLICA.problem("add replicas", topic="t")
         (None, "--check", Exit.ERROR),
     ],
 )
-def test_problems_are_shown_and_fail_the_check(
-    chronos, stub, capsys, *, state, problems, flags, code
-):
+def test_problems_are_shown_and_fail_the_check(chronos, stub, *, state, problems, flags, code):
     stub.state = replace(state, problems=problems)
-    assert chronos("status", *flags.split()) is code
-    assert ("add replicas" in capsys.readouterr().out) == bool(problems)
+    assert ("add replicas" in chronos("cluster status", *flags.split(), code=code).out) == bool(
+        problems
+    )
 
 
-def test_stale_counts_are_not_shown_as_health(chronos, stub, capsys):
+def test_stale_counts_are_not_shown_as_health(chronos, stub):
     stub.state = replace(HEALTHY, nodes=DEGRADED.nodes)
-    chronos("status")
-    assert "6: unknown, there is no majority" in capsys.readouterr().out
+    assert "6: unknown, there is no majority" in chronos("cluster status").out
 
 
-def test_status_json_includes_nodes_and_replicas(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
+def test_status_json_includes_nodes_and_replicas(chronos, stub: RecordingClient) -> None:
     stub.state = DEGRADED
-    assert chronos("status", "--topic", "t", "--json") is Exit.OK
-    found = json.loads(capsys.readouterr().out)
+    found = json.loads(chronos("cluster status --topic t --json").out)
     assert (found["cluster_id"], found["behind"]) == ("blue", 4)
     assert found["nodes"][1]["state"] == "fenced"
     assert found["topic"][1]["copies"][1] == {
@@ -216,20 +202,14 @@ def test_status_json_includes_nodes_and_replicas(
     }
 
 
-def test_status_of_a_standalone_node(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
+def test_status_of_a_standalone_node(chronos, stub: RecordingClient) -> None:
     stub.state = STANDALONE
-    assert chronos("status") is Exit.OK
-    assert "up            1m 30s" in capsys.readouterr().out
+    assert "up            1m 30s" in chronos("cluster status").out
 
 
-def test_add_prints_a_valid_configuration(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
-    assert chronos("add", "n4=10.0.0.4:9001", "--rack", "r2") is Exit.OK
+def test_add_prints_a_valid_configuration(chronos, stub: RecordingClient) -> None:
+    captured = chronos("cluster add n4=10.0.0.4:9001 --rack r2")
     assert stub.calls == [("add", "n4", "10.0.0.4:9001", "r2")]
-    captured = capsys.readouterr()
     text = captured.out + 'data_dir = "/d"\ncluster_secret_file = "/s"\n'
     config = load_config(["--config", "x"], {}, lambda _: text.encode())
     assert (config.node_id, config.cluster_name) == ("n4", "blue")
@@ -251,68 +231,62 @@ def test_add_prints_a_valid_configuration(
     ],
 )
 def test_reassignments_are_polled_until_done(
-    chronos: Callable[..., int],
+    chronos,
     stub: RecordingClient,
-    capsys: Capture,
     *,
     argv: list[str],
     left: list[int],
     calls: list[tuple[Any, ...]],
 ) -> None:
     stub.left = list(left)
-    assert chronos(*argv) is Exit.OK
+    assert chronos("cluster", *argv).out == "done\n"
     assert stub.calls == calls
-    assert capsys.readouterr().out == "done\n"
 
 
-def test_no_wait_reports_the_remaining_partitions(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
+def test_no_wait_reports_the_remaining_partitions(chronos, stub: RecordingClient) -> None:
     stub.left = [2]
-    assert chronos("drain", "n3", "--no-wait") is Exit.OK
-    assert capsys.readouterr().out.startswith("2 partitions to move; follow the progress")
+    assert chronos("cluster drain n3 --no-wait").out.startswith(
+        "2 partitions to move; follow the progress"
+    )
     stub.left = [2]
-    assert chronos("remove", "n3", "--yes", "--no-wait", "--json") is Exit.OK
-    assert json.loads(capsys.readouterr().out) == {"node": "n3", "left": 2}
+    assert json.loads(chronos("cluster remove n3 --yes --no-wait --json").out) == {
+        "node": "n3",
+        "left": 2,
+    }
 
 
-def test_set_replication_waits_for_the_exact_in_sync_count(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
+def test_set_replication_waits_for_the_exact_in_sync_count(chronos, stub: RecordingClient) -> None:
     stub.copies = [PARTITIONS[0]]
-    assert chronos("set-replication", "t", "2") is Exit.OK
+    chronos("cluster set-replication t 2")
     assert stub.calls == [("set_replication", "t", 2), ("topic", "t")]
     stub.copies = PARTITIONS
-    assert chronos("set-replication", "t", "2", "--no-wait") is Exit.OK
-    assert capsys.readouterr().out.splitlines()[1].startswith("1 partition to move")
+    assert chronos("cluster set-replication t 2 --no-wait").out.startswith("1 partition to move")
 
 
-def test_transfer_of_raft_and_partition_leadership(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
-    assert chronos("transfer", "n2") is Exit.OK
-    assert chronos("transfer", "n2", "--topic", "t", "--partition", "3") is Exit.OK
-    assert chronos("transfer", "n2", "--topic", "t", "--unclean", "--yes") is Exit.OK
+def test_transfer_of_raft_and_partition_leadership(chronos, stub: RecordingClient) -> None:
+    lines = chronos("cluster transfer n2").lines
+    lines += chronos("cluster transfer n2 --topic t --partition 3").lines
+    lines += chronos("cluster transfer n2 --topic t --unclean --yes").lines
     options: dict[str, Any] = {"topic": "t", "partition": 0, "unclean": False}
     assert stub.calls == [
         ("transfer", "n2", {**options, "topic": None}),
         ("transfer", "n2", {**options, "partition": 3}),
         ("transfer", "n2", {**options, "unclean": True}),
     ]
-    assert capsys.readouterr().out.splitlines() == [
+    assert lines == [
         "transferring leadership of the metadata to n2",
         "transferring leadership of t/3 to n2",
         "transferring leadership of t/0 to n2",
     ]
 
 
-def test_transfer_rejects_non_voters_and_unknown_nodes(
-    chronos: Callable[..., int], stub: RecordingClient, capsys: Capture
-) -> None:
+def test_transfer_rejects_non_voters_and_unknown_nodes(chronos, stub: RecordingClient) -> None:
     stub.state = ClusterState("c", "n1", "n1", [node("n1"), node("n4", votes=False)], 2, 0, 0, 0)
     for name in ("n4", "n9"):
-        assert chronos("transfer", name) is Exit.USAGE
-        assert f"{name} is not a Raft voter; choose one of n1" in capsys.readouterr().err
+        assert (
+            f"{name} is not a Raft voter; choose one of n1"
+            in chronos("cluster transfer", name, code=Exit.USAGE).err
+        )
     assert not stub.calls
 
 
@@ -341,15 +315,9 @@ def test_transfer_rejects_non_voters_and_unknown_nodes(
     ],
 )
 def test_invalid_or_unconfirmed_commands_send_no_request(
-    chronos: Callable[..., int],
-    stub: RecordingClient,
-    capsys: Capture,
-    *,
-    argv: list[str],
-    message: str,
+    chronos, stub: RecordingClient, *, argv: list[str], message: str
 ) -> None:
-    assert chronos(*argv) is Exit.USAGE
-    assert message in capsys.readouterr().err
+    assert message in chronos("cluster", *argv, code=Exit.USAGE).err
     assert stub.calls == []
 
 
@@ -357,12 +325,9 @@ def loaded(path: Path) -> Config:
     return load_config(["--config", str(path)], {}, lambda name: Path(name).read_bytes())
 
 
-def test_init_writes_valid_configs_and_a_private_secret(
-    chronos: Callable[..., int], capsys: Capture, tmp_path: Path
-) -> None:
+def test_init_writes_valid_configs_and_a_private_secret(chronos, tmp_path: Path) -> None:
     out = tmp_path / "cluster"
-    assert chronos("init", THREE, "--out", str(out), "--name", "blue", "--json") is Exit.OK
-    found = json.loads(capsys.readouterr().out)
+    found = json.loads(chronos("cluster init", THREE, "--out", out, "--name", "blue", "--json").out)
     assert found["servers"] == "10.0.0.1:9000,10.0.0.2:9000,10.0.0.3:9000"
     assert sorted(found["files"]) == [
         str(out / name) for name in ("n1.toml", "n2.toml", "n3.toml", "secret")
@@ -378,27 +343,25 @@ def test_init_writes_valid_configs_and_a_private_secret(
         assert config.cluster_secret_file == str(out / "secret")
 
 
-def test_init_overwrites_nothing(
-    chronos: Callable[..., int], capsys: Capture, tmp_path: Path
-) -> None:
-    assert chronos("init", THREE, "--out", str(tmp_path)) is Exit.OK
-    assert "copy the secret and NODE.toml to" in capsys.readouterr().err
+def test_init_overwrites_nothing(chronos, tmp_path: Path) -> None:
+    assert (
+        "copy the secret and NODE.toml to" in chronos("cluster init", THREE, "--out", tmp_path).err
+    )
     secret = (tmp_path / "secret").read_text()
     (tmp_path / "n1.toml").unlink()
-    assert chronos("init", THREE, "--out", str(tmp_path)) is Exit.ERROR
-    assert "already exists" in capsys.readouterr().err
+    assert (
+        "already exists" in chronos("cluster init", THREE, "--out", tmp_path, code=Exit.ERROR).err
+    )
     assert (tmp_path / "secret").read_text() == secret
     assert not (tmp_path / "n1.toml").exists()
 
 
-def test_loopback_nodes_get_distinct_ports_and_directories(
-    chronos: Callable[..., int], capsys: Capture, tmp_path: Path
-) -> None:
+def test_loopback_nodes_get_distinct_ports_and_directories(chronos, tmp_path: Path) -> None:
     nodes = "n1=127.0.0.1:9001,n2=127.0.0.1:9011,n3=127.0.0.1:9021"
-    assert chronos("init", nodes, "--out", str(tmp_path)) is Exit.OK
-    capsys.readouterr()
-    assert chronos("add", "n4=127.0.0.1:9031") is Exit.OK
-    (tmp_path / "n4.toml").write_text(capsys.readouterr().out + 'data_dir = "/d"\n')
+    chronos("cluster init", nodes, "--out", tmp_path)
+    (tmp_path / "n4.toml").write_text(
+        chronos("cluster add n4=127.0.0.1:9031").out + 'data_dir = "/d"\n'
+    )
     configs = [loaded(tmp_path / f"n{n}.toml") for n in (1, 2, 3, 4)]
     ports = {str(a) for c in configs for a in (c.listen, c.peer_listen, c.http)}
     assert len(ports) == 12

@@ -6,6 +6,7 @@ import json
 
 import pytest
 
+from chronosdb.client.cli.app import run
 from chronosdb.client.cli.exits import Exit
 
 AT, AT_MS = "2100-01-01T00:00:00Z", 4_102_444_800_000
@@ -14,18 +15,20 @@ EXPORT = {"message_id": "a", "schedule_ts": AT_MS, "partition": 0, "offset": 3, 
 
 
 @pytest.fixture
-def imported(chronos, broker, capsys, tmp_path):
+def imported(broker, capsys, tmp_path):
     """Return a function that imports text or JSON objects, and returns the events and stderr."""
 
-    def run(content, flags=""):
+    def call(content, flags=""):
         path = tmp_path / "events"
         lines = [content] if isinstance(content, str) else map(json.dumps, content)
         path.write_bytes("\n".join(lines).encode())
-        code = chronos("publish", "orders", "--file", str(path), *flags.split())
+        code = run(
+            ["publish", "orders", "--file", str(path), *flags.split()], connect=broker.connect
+        )
         assert (code is Exit.OK) == bool(broker.published)
         return broker.published, capsys.readouterr().err
 
-    return run
+    return call
 
 
 @pytest.mark.parametrize(
@@ -56,13 +59,11 @@ def test_a_small_number_is_due_long_ago(imported, at, warns):
     assert (event.schedule_ts, "due at once" in errors) == (at, warns)
 
 
-def test_a_dry_run_counts_what_is_due_now(chronos, printed, capsys, tmp_path):
+def test_a_dry_run_counts_what_is_due_now(chronos, tmp_path):
     times = [{"at": AT}, {"at": "2001-01-01Z"}, {"at": "now"}, {}, {"after": "1h"}]
     (path := tmp_path / "events").write_text(json.dumps([{"payload": "", **one} for one in times]))
-    chronos("publish", "orders", "--file", str(path), "--dry-run", "--json")
-    assert printed()[0]["due_now"] == 3
-    chronos("publish", "orders", "--file", str(path), "--dry-run")
-    assert "; 3 would be due now" in capsys.readouterr().out
+    assert chronos("publish orders --dry-run --json --file", path).json[0]["due_now"] == 3
+    assert "; 3 would be due now" in chronos("publish orders --dry-run --file", path).out
 
 
 @pytest.mark.parametrize(
