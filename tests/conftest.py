@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import signal
+from functools import partial
+from inspect import iscoroutinefunction
 
 import pytest
+import trio
 from hypothesis import HealthCheck, settings
 from trio.testing import MockClock
 
 from chronosdb.node.runtime import gc_tuning
+from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.testing.threads import InlineThreads
 
 
@@ -28,6 +32,17 @@ def pytest_configure(config: pytest.Config) -> None:
     gc_tuning.collect_rarely()
 
 
+def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
+    """Run a test under `clock` even if only its fixtures ask for that, which pytest-trio misses."""
+
+    def run(item, test, *, clock, **options):
+        return trio.run(test, clock=clock or item.funcargs["clock"], **options)
+
+    for item in items:
+        if "clock" in item.fixturenames and iscoroutinefunction(item.obj):
+            item.add_marker(pytest.mark.trio(run=partial(run, item)), append=False)
+
+
 def pytest_collection_finish() -> None:
     """Keep the garbage collector from rescanning the imported modules and collected tests."""
     gc_tuning.freeze_heap()
@@ -43,3 +58,8 @@ def async_fsync(monkeypatch: pytest.MonkeyPatch) -> None:
 def clock() -> MockClock:
     """A trio clock that jumps to the next deadline when all tasks are waiting."""
     return MockClock(autojump_threshold=0)
+
+
+@pytest.fixture
+def disk():
+    return MemoryDisk()

@@ -14,6 +14,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import NotLeader, Overloaded
 from chronosdb.wire.limits import PROTOCOL_VERSION
 from tests.client.fake_node import FakeNode, Member, Partition, Peer
+from tests.client.virtual_time import both_backends_with
 
 NAMES = ("n1", "n2", "n3")
 
@@ -193,3 +194,6 @@ async def cluster_and_client(
     async with running_cluster() as cluster, client_of(cluster, addresses) as client:
         await client.create_topic("orders", partitions)
         yield cluster, client
+
+
+on_fake_cluster = both_backends_with(cluster_and_client, "cluster", "db")

@@ -27,6 +27,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.errors import ChronosError, Conflict, LeaseLost, NotFound
 from chronosdb.wire.limits import PROTOCOL_VERSION
+from tests.client.virtual_time import both_backends_with
 
 M = TypeVar("M", bound=m.Message)
 
@@ -447,3 +448,6 @@ async def node_and_client(
     async with running_node() as node, client_of(node) as client:
         await client.create_topic(topic, partitions)
         yield node, client
+
+
+on_fake_node = both_backends_with(node_and_client, "node", "db")

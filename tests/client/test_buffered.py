@@ -15,7 +15,7 @@ from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict, ConnectionLost, InvalidArgument, Overloaded, Timeout
-from tests.client.fake_node import Peer, client_of, fails_with, node_and_client
+from tests.client.fake_node import Peer, client_of, fails_with, node_and_client, on_fake_node
 from tests.client.virtual_time import both_backends
 
 
@@ -281,45 +281,41 @@ async def test_flush_leaves_a_failure_to_the_task_that_awaits_it() -> None:
         await buffered.flush()
 
 
-@both_backends
-async def test_leaving_the_block_raises_unseen_failures() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, fails_with(Conflict("taken")))
-        with pytest.raises(Conflict, match="1 of the buffered events"):
-            async with db.publisher("orders") as buffered:
-                await buffered.send(b"")
+@on_fake_node
+async def test_leaving_the_block_raises_unseen_failures(node, db) -> None:
+    node.script(m.Publish, fails_with(Conflict("taken")))
+    with pytest.raises(Conflict, match="1 of the buffered events"):
+        async with db.publisher("orders") as buffered:
+            await buffered.send(b"")
 
 
 @pytest.mark.parametrize("kind", [ValueError, SystemExit, KeyboardInterrupt])
-@both_backends
-async def test_an_exception_in_the_block_does_not_drop_the_buffer(kind) -> None:
-    async with node_and_client() as (node, db):
-        with pytest.raises(kind):  # noqa: PT012
-            async with client_of(node) as own, own.publisher("orders", linger=600) as buffered:
-                await buffered.send(b"", message_id="kept")
-                raise kind
-        assert await db.get("orders", "kept") is not None
+@on_fake_node
+async def test_an_exception_in_the_block_does_not_drop_the_buffer(node, db, kind) -> None:
+    with pytest.raises(kind):  # noqa: PT012
+        async with client_of(node) as own, own.publisher("orders", linger=600) as buffered:
+            await buffered.send(b"", message_id="kept")
+            raise kind
+    assert await db.get("orders", "kept") is not None
 
 
 @pytest.mark.parametrize(("kind", "raised"), [(ValueError, ValueError), (SystemExit, Conflict)])
-@both_backends
-async def test_an_exception_in_the_block_does_not_hide_failures(kind, raised) -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, fails_with(Conflict("taken")))
-        with pytest.raises(raised, match="1 of the buffered events"):  # noqa: PT012
-            async with db.publisher("orders") as buffered:
-                await buffered.send(b"")
-                raise kind
-
-
-@both_backends
-async def test_handles_that_are_kept_tell_their_errors_after_the_block() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, fails_with(Conflict("taken")))
+@on_fake_node
+async def test_an_exception_in_the_block_does_not_hide_failures(node, db, kind, raised) -> None:
+    node.script(m.Publish, fails_with(Conflict("taken")))
+    with pytest.raises(raised, match="1 of the buffered events"):  # noqa: PT012
         async with db.publisher("orders") as buffered:
-            sent = await buffered.send(b"")
-        with pytest.raises(Conflict, match="taken"):
-            await sent
+            await buffered.send(b"")
+            raise kind
+
+
+@on_fake_node
+async def test_handles_that_are_kept_tell_their_errors_after_the_block(node, db) -> None:
+    node.script(m.Publish, fails_with(Conflict("taken")))
+    async with db.publisher("orders") as buffered:
+        sent = await buffered.send(b"")
+    with pytest.raises(Conflict, match="taken"):
+        await sent
 
 
 @both_backends
@@ -345,21 +341,19 @@ async def test_discarding_unread_failures_after_the_block_warns_once(caplog) -> 
     assert caplog.records[-1].levelname == "ERROR"
 
 
-@both_backends
-async def test_a_strict_block_raises_although_the_handles_are_kept():
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, fails_with(Conflict("taken")))
-        handles = []
-        with pytest.raises(Conflict, match="1 of the buffered events"):
-            async with db.publisher("orders", strict=True) as buffered:
-                handles.append(await buffered.send(b""))
+@on_fake_node
+async def test_a_strict_block_raises_although_the_handles_are_kept(node, db):
+    node.script(m.Publish, fails_with(Conflict("taken")))
+    handles = []
+    with pytest.raises(Conflict, match="1 of the buffered events"):
+        async with db.publisher("orders", strict=True) as buffered:
+            handles.append(await buffered.send(b""))
 
 
-@both_backends
-async def test_closing_the_client_raises_the_failures_that_nobody_read():
-    async with node_and_client() as (node, _):
-        node.script(m.Publish, fails_with(Conflict("taken")))
-        handles = []
-        with pytest.raises(Conflict, match="strict=True"):
-            async with client_of(node) as own, own.publisher("orders") as buffered:
-                handles.append(await buffered.send(b""))
+@on_fake_node
+async def test_closing_the_client_raises_the_failures_that_nobody_read(node):
+    node.script(m.Publish, fails_with(Conflict("taken")))
+    handles = []
+    with pytest.raises(Conflict, match="strict=True"):
+        async with client_of(node) as own, own.publisher("orders") as buffered:
+            handles.append(await buffered.send(b""))

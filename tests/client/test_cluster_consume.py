@@ -20,6 +20,7 @@ from tests.client.fake_cluster import (
     FakeCluster,
     client_of,
     cluster_and_client,
+    on_fake_cluster,
     running_cluster,
 )
 from tests.client.fake_node import fails_with, stays_silent
@@ -45,46 +46,43 @@ def granted(cluster: FakeCluster) -> dict[str, int]:
     }
 
 
-@both_backends
-async def test_deliveries_come_from_every_leader() -> None:
-    async with cluster_and_client() as (cluster, db):
-        await publish(db, 60)
-        async with db.consume("orders", group="g") as events:
-            found = await take(events, 60)
-            assert {event.message_id for event in found} == {f"e{i}" for i in range(60)}
-            assert Counter(event.partition for event in found).keys() == {0, 1, 2}
-            for event in found:
-                await event.ack()
-        assert settled(cluster) == 60
-        assert [len(node.got(m.Unsubscribe)) for node in cluster.nodes.values()] == [1, 1, 1]
+@on_fake_cluster
+async def test_deliveries_come_from_every_leader(cluster, db) -> None:
+    await publish(db, 60)
+    async with db.consume("orders", group="g") as events:
+        found = await take(events, 60)
+        assert {event.message_id for event in found} == {f"e{i}" for i in range(60)}
+        assert Counter(event.partition for event in found).keys() == {0, 1, 2}
+        for event in found:
+            await event.ack()
+    assert settled(cluster) == 60
+    assert [len(node.got(m.Unsubscribe)) for node in cluster.nodes.values()] == [1, 1, 1]
 
 
-@both_backends
-async def test_acks_go_to_the_leader_of_their_partition() -> None:
-    async with cluster_and_client() as (cluster, db):
-        await publish(db, 60)
-        async with db.consume("orders", group="g") as events:
-            count = 0
-            async for batch in events.batches():
-                await batch.ack()
-                count += len(batch)
-                if count == 60:
-                    break
-        for node in cluster.nodes.values():
-            assert all(node.leads("orders", ack.partition) for ack in node.got(m.Ack))
+@on_fake_cluster
+async def test_acks_go_to_the_leader_of_their_partition(cluster, db) -> None:
+    await publish(db, 60)
+    async with db.consume("orders", group="g") as events:
+        count = 0
+        async for batch in events.batches():
+            await batch.ack()
+            count += len(batch)
+            if count == 60:
+                break
+    for node in cluster.nodes.values():
+        assert all(node.leads("orders", ack.partition) for ack in node.got(m.Ack))
 
 
-@both_backends
-async def test_member_name_is_shared_across_nodes_and_unique_per_subscription() -> None:
-    async with cluster_and_client() as (cluster, db):
-        for _ in range(2):
-            async with db.consume("orders", group="g"):
-                pass
-        names = [[s.member for s in node.got(m.Subscribe)] for node in cluster.nodes.values()]
-        assert names[0] == names[1] == names[2]
-        first, second = names[0]
-        assert first
-        assert first != second
+@on_fake_cluster
+async def test_member_name_is_shared_across_nodes_and_unique_per_subscription(cluster, db) -> None:
+    for _ in range(2):
+        async with db.consume("orders", group="g"):
+            pass
+    names = [[s.member for s in node.got(m.Subscribe)] for node in cluster.nodes.values()]
+    assert names[0] == names[1] == names[2]
+    first, second = names[0]
+    assert first
+    assert first != second
 
 
 @both_backends
@@ -94,59 +92,54 @@ async def test_joining_waits_for_every_node() -> None:
         assert [len(node.members) for node in cluster.nodes.values()] == [1, 1, 1]
 
 
-@both_backends
-async def test_joining_does_not_wait_for_a_dead_node_for_ever() -> None:
-    async with cluster_and_client() as (cluster, db):
-        cluster.kill("n3")
+@on_fake_cluster
+async def test_joining_does_not_wait_for_a_dead_node_for_ever(cluster, db) -> None:
+    cluster.kill("n3")
+    async with db.consume("orders", group="g"):
+        assert [len(node.members) for node in cluster.nodes.values()] == [1, 1, 0]
+
+
+@on_fake_cluster
+async def test_join_reports_the_error_if_all_nodes_fail(cluster, db) -> None:
+    for node in cluster.nodes.values():
+        node.script(m.Subscribe, *[fails_with(NotLeader("not yet"))] * 1000)
+    with pytest.raises(NotLeader, match="not yet"):
         async with db.consume("orders", group="g"):
-            assert [len(node.members) for node in cluster.nodes.values()] == [1, 1, 0]
+            raise AssertionError("not reached")
 
 
-@both_backends
-async def test_join_reports_the_error_if_all_nodes_fail() -> None:
-    async with cluster_and_client() as (cluster, db):
-        for node in cluster.nodes.values():
-            node.script(m.Subscribe, *[fails_with(NotLeader("not yet"))] * 1000)
-        with pytest.raises(NotLeader, match="not yet"):
-            async with db.consume("orders", group="g"):
-                raise AssertionError("not reached")
+@on_fake_cluster
+async def test_a_topic_that_does_not_exist_is_not_found(db) -> None:
+    with pytest.raises(NotFound, match="no topic nothing"):
+        async with db.consume("nothing", group="g"):
+            raise AssertionError("not reached")
 
 
-@both_backends
-async def test_a_topic_that_does_not_exist_is_not_found() -> None:
-    async with cluster_and_client() as (_, db):
-        with pytest.raises(NotFound, match="no topic nothing"):
-            async with db.consume("nothing", group="g"):
-                raise AssertionError("not reached")
-
-
-@both_backends
-async def test_the_loss_of_one_node_does_not_disturb_the_others() -> None:
+@on_fake_cluster
+async def test_the_loss_of_one_node_does_not_disturb_the_others(cluster, db) -> None:
     """Only the dead node's buffered events are redelivered."""
-    async with cluster_and_client() as (cluster, db):
-        await publish(db, 60)
-        async with db.consume("orders", group="g") as events:
-            await anyio.wait_all_tasks_blocked()
-            cluster.kill("n2")
-            await anyio.sleep(2)
-            cluster.fail_over("n2", "n3")
-            found = await take(events, 60)
-            assert {event.message_id for event in found} == {f"e{i}" for i in range(60)}
-            assert {(e.partition, e.attempt) for e in found} == {(0, 1), (1, 2), (2, 1)}
-            assert cluster.total(m.Subscribe) == 3, "the new leader had a member already"
+    await publish(db, 60)
+    async with db.consume("orders", group="g") as events:
+        await anyio.wait_all_tasks_blocked()
+        cluster.kill("n2")
+        await anyio.sleep(2)
+        cluster.fail_over("n2", "n3")
+        found = await take(events, 60)
+        assert {event.message_id for event in found} == {f"e{i}" for i in range(60)}
+        assert {(e.partition, e.attempt) for e in found} == {(0, 1), (1, 2), (2, 1)}
+        assert cluster.total(m.Subscribe) == 3, "the new leader had a member already"
 
 
-@both_backends
-async def test_held_event_is_acked_at_the_new_leader() -> None:
-    async with cluster_and_client() as (cluster, db):
-        await publish(db, 60)
-        async with db.consume("orders", group="g") as events:
-            held = await take(events, 60)
-            cluster.kill("n2")
-            cluster.fail_over("n2", "n1")
-            for event in held:
-                await event.ack()
-            assert settled(cluster) == 60
+@on_fake_cluster
+async def test_held_event_is_acked_at_the_new_leader(cluster, db) -> None:
+    await publish(db, 60)
+    async with db.consume("orders", group="g") as events:
+        held = await take(events, 60)
+        cluster.kill("n2")
+        cluster.fail_over("n2", "n1")
+        for event in held:
+            await event.ack()
+        assert settled(cluster) == 60
 
 
 @both_backends
@@ -170,22 +163,21 @@ async def test_an_ack_waits_until_there_is_a_leader() -> None:
             assert settled(cluster) == 60
 
 
-@both_backends
-async def test_node_with_stale_metadata_does_not_block_acks() -> None:
-    async with cluster_and_client() as (cluster, db):
-        await publish(db, 60)
-        async with db.consume("orders", group="g") as events:
-            held = await take(events, 60)
-            await anyio.sleep(100)  # Let the refresh interval reach its maximum.
-            refusal = fails_with(NotFound("no topic orders"))
-            cluster["n2"].script(m.DescribeTopic, *[refusal] * 100)
-            for peer in cluster["n2"].peers:
-                peer.send(m.LeadersChanged("orders"))
-            await anyio.sleep(0.1)
-            with anyio.fail_after(1):
-                for event in held:
-                    await event.ack()
-            assert settled(cluster) == 60
+@on_fake_cluster
+async def test_node_with_stale_metadata_does_not_block_acks(cluster, db) -> None:
+    await publish(db, 60)
+    async with db.consume("orders", group="g") as events:
+        held = await take(events, 60)
+        await anyio.sleep(100)  # Let the refresh interval reach its maximum.
+        refusal = fails_with(NotFound("no topic orders"))
+        cluster["n2"].script(m.DescribeTopic, *[refusal] * 100)
+        for peer in cluster["n2"].peers:
+            peer.send(m.LeadersChanged("orders"))
+        await anyio.sleep(0.1)
+        with anyio.fail_after(1):
+            for event in held:
+                await event.ack()
+        assert settled(cluster) == 60
 
 
 @both_backends
@@ -258,37 +250,35 @@ async def test_credits_are_split_and_never_exceeded() -> None:
         assert len(await take(events, 10)) == 10
 
 
-@both_backends
-async def test_credits_move_when_nodes_come_and_go() -> None:
-    async with cluster_and_client() as (cluster, db):
-        for number in (1, 2):
-            cluster.lead("orders", number, "n1")
-        async with db.consume("orders", group="g", credits=9):
-            assert granted(cluster) == {"n1": 9, "n2": 0, "n3": 0}
-            cluster.lead("orders", 1, "n2")
-            await anyio.sleep(1)
-            assert sorted(granted(cluster).values()) == [0, 4, 5]
-            cluster.lead("orders", 2, "n3")
-            await anyio.sleep(1)
-            assert granted(cluster) == {"n1": 3, "n2": 3, "n3": 3}
-            cluster.kill("n2")
-            cluster.fail_over("n2", "n1")
-            await anyio.sleep(1)
-            assert sorted(granted(cluster).values()) == [0, 4, 5]
+@on_fake_cluster
+async def test_credits_move_when_nodes_come_and_go(cluster, db) -> None:
+    for number in (1, 2):
+        cluster.lead("orders", number, "n1")
+    async with db.consume("orders", group="g", credits=9):
+        assert granted(cluster) == {"n1": 9, "n2": 0, "n3": 0}
+        cluster.lead("orders", 1, "n2")
+        await anyio.sleep(1)
+        assert sorted(granted(cluster).values()) == [0, 4, 5]
+        cluster.lead("orders", 2, "n3")
+        await anyio.sleep(1)
+        assert granted(cluster) == {"n1": 3, "n2": 3, "n3": 3}
+        cluster.kill("n2")
+        cluster.fail_over("n2", "n1")
+        await anyio.sleep(1)
+        assert sorted(granted(cluster).values()) == [0, 4, 5]
 
 
-@both_backends
-async def test_single_credit_rotates_between_nodes() -> None:
-    async with cluster_and_client() as (cluster, db):
-        await publish(db, 30)
-        async with db.consume("orders", group="g", credits=1) as events:
-            for _ in range(30):
-                with anyio.fail_after(4 * ROTATION_S):
-                    event = await anext(events)
-                assert sum(granted(cluster).values()) == 0
-                assert sum(len(cursor.leases) for cursor in cluster.cursors.values()) == 1
-                await event.ack()
-        assert settled(cluster) == 30
+@on_fake_cluster
+async def test_single_credit_rotates_between_nodes(cluster, db) -> None:
+    await publish(db, 30)
+    async with db.consume("orders", group="g", credits=1) as events:
+        for _ in range(30):
+            with anyio.fail_after(4 * ROTATION_S):
+                event = await anext(events)
+            assert sum(granted(cluster).values()) == 0
+            assert sum(len(cursor.leases) for cursor in cluster.cursors.values()) == 1
+            await event.ack()
+    assert settled(cluster) == 30
 
 
 @both_backends
@@ -389,24 +379,23 @@ async def test_leaving_races_with_the_subscribe_response() -> None:
         assert (inbox.credits.granted, inbox.credits.spare) == (0, 10)
 
 
-@both_backends
-async def test_acks_find_their_leaders_after_the_cluster_was_restored() -> None:
+@on_fake_cluster
+async def test_acks_find_their_leaders_after_the_cluster_was_restored(cluster, db) -> None:
     """A restore from backup lowers the metadata version."""
-    async with cluster_and_client() as (cluster, db):
-        cluster.version = 100
-        await db.topic("orders")
-        async with db.consume("orders", group="g") as events:
-            for name in NAMES:
-                cluster.kill(name)
-            await anyio.sleep(5)
-            cluster.leaders = {("orders", n): NAMES[(n + 1) % 3] for n in range(3)}
-            cluster.version = 50
-            for name in NAMES:
-                cluster[name].down = False
-            await publish(db, 20)
-            for event in await take(events, 20):
-                await event.ack()
-            assert settled(cluster) == 20
+    cluster.version = 100
+    await db.topic("orders")
+    async with db.consume("orders", group="g") as events:
+        for name in NAMES:
+            cluster.kill(name)
+        await anyio.sleep(5)
+        cluster.leaders = {("orders", n): NAMES[(n + 1) % 3] for n in range(3)}
+        cluster.version = 50
+        for name in NAMES:
+            cluster[name].down = False
+        await publish(db, 20)
+        for event in await take(events, 20):
+            await event.ack()
+        assert settled(cluster) == 20
 
 
 @both_backends

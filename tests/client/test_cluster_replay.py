@@ -7,7 +7,7 @@ import pytest
 
 from chronosdb.client import NotFound, NotLeader
 from chronosdb.wire import messages as m
-from tests.client.fake_cluster import FakeCluster, cluster_and_client
+from tests.client.fake_cluster import FakeCluster, cluster_and_client, on_fake_cluster
 from tests.client.fake_node import cuts, fails_with
 from tests.client.test_replay import CUT, ends, frame, opens
 from tests.client.virtual_time import both_backends
@@ -18,18 +18,17 @@ def asked(cluster: FakeCluster, name: str) -> list[tuple[int, m.ReplayPlace | No
     return [(message.partition, message.place) for message in cluster[name].got(m.Replay)]
 
 
-@both_backends
-async def test_each_partition_is_replayed_by_its_leader() -> None:
-    async with cluster_and_client() as (cluster, db):
-        for name, offsets in (("n1", [0, 3]), ("n2", [1, 4]), ("n3", [2, 5])):
-            cluster[name].script(m.Replay, opens(frame(offsets), ends()))
-        found = [event.offset async for event in db.replay("orders", by="published")]
-        assert found == [0, 1, 2, 3, 4, 5]
-        assert [asked(cluster, name) for name in cluster.nodes] == [
-            [(0, None)],
-            [(1, None)],
-            [(2, None)],
-        ]
+@on_fake_cluster
+async def test_each_partition_is_replayed_by_its_leader(cluster, db) -> None:
+    for name, offsets in (("n1", [0, 3]), ("n2", [1, 4]), ("n3", [2, 5])):
+        cluster[name].script(m.Replay, opens(frame(offsets), ends()))
+    found = [event.offset async for event in db.replay("orders", by="published")]
+    assert found == [0, 1, 2, 3, 4, 5]
+    assert [asked(cluster, name) for name in cluster.nodes] == [
+        [(0, None)],
+        [(1, None)],
+        [(2, None)],
+    ]
 
 
 @both_backends
@@ -54,21 +53,20 @@ async def test_replay_resumes_after_the_leader_is_killed() -> None:
         assert asked(cluster, "n2") == [(0, m.ReplayPlace(CUT, 2, 0))]
 
 
-@both_backends
-async def test_replay_resumes_after_a_leadership_transfer() -> None:
+@on_fake_cluster
+async def test_replay_resumes_after_a_leadership_transfer(cluster, db) -> None:
     """The old leader ends its stream; the other streams are unaffected."""
-    async with cluster_and_client() as (cluster, db):
-        moved = NotLeader("moved", details={"leader": "n3:9000"})
-        cluster["n1"].script(m.Replay, opens(frame([0, 1]), ends(moved)), fails_with(moved))
-        cluster["n2"].script(m.Replay, opens(frame([10]), ends()))
-        cluster["n3"].script(m.Replay, opens(frame([20]), ends()), opens(frame([2]), ends()))
-        replay = db.replay("orders", by="published")
-        found = [(await anext(replay)).offset]
-        cluster.lead("orders", 0, "n3", tell=False)
-        found += [event.offset async for event in replay]
-        assert found == [0, 1, 2, 10, 20]
-        assert asked(cluster, "n3")[1] == (0, m.ReplayPlace(CUT, 2, 0))
-        assert len(asked(cluster, "n2")) == 1
+    moved = NotLeader("moved", details={"leader": "n3:9000"})
+    cluster["n1"].script(m.Replay, opens(frame([0, 1]), ends(moved)), fails_with(moved))
+    cluster["n2"].script(m.Replay, opens(frame([10]), ends()))
+    cluster["n3"].script(m.Replay, opens(frame([20]), ends()), opens(frame([2]), ends()))
+    replay = db.replay("orders", by="published")
+    found = [(await anext(replay)).offset]
+    cluster.lead("orders", 0, "n3", tell=False)
+    found += [event.offset async for event in replay]
+    assert found == [0, 1, 2, 10, 20]
+    assert asked(cluster, "n3")[1] == (0, m.ReplayPlace(CUT, 2, 0))
+    assert len(asked(cluster, "n2")) == 1
 
 
 @both_backends
@@ -84,14 +82,13 @@ async def test_token_is_valid_at_a_new_leader() -> None:
         assert asked(cluster, "n2") == [(0, m.ReplayPlace(CUT, 1, 0))]
 
 
-@both_backends
-async def test_unknown_topic_is_retried_but_deleted_events_are_not() -> None:
-    async with cluster_and_client() as (cluster, db):
-        late = fails_with(NotFound("no topic orders"))
-        cluster["n2"].script(m.Replay, late, cuts, opens(frame([0]), ends()))
-        replay = db.replay("orders", partition=1)
-        assert [event.offset async for event in replay] == [0]
-        gone = NotFound("deleted", details={"offset": 7})
-        cluster["n2"].script(m.Replay, fails_with(gone))
-        with pytest.raises(NotFound, match="deleted"):
-            await anext(db.replay("orders", partition=1))
+@on_fake_cluster
+async def test_unknown_topic_is_retried_but_deleted_events_are_not(cluster, db) -> None:
+    late = fails_with(NotFound("no topic orders"))
+    cluster["n2"].script(m.Replay, late, cuts, opens(frame([0]), ends()))
+    replay = db.replay("orders", partition=1)
+    assert [event.offset async for event in replay] == [0]
+    gone = NotFound("deleted", details={"offset": 7})
+    cluster["n2"].script(m.Replay, fails_with(gone))
+    with pytest.raises(NotFound, match="deleted"):
+        await anext(db.replay("orders", partition=1))

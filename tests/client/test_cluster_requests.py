@@ -20,7 +20,13 @@ from chronosdb.client.network.node_connection import IDLE_S
 from chronosdb.client.publishing import columns, publisher
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import PROTOCOL_VERSION
-from tests.client.fake_cluster import FakeCluster, client_of, cluster_and_client, running_cluster
+from tests.client.fake_cluster import (
+    FakeCluster,
+    client_of,
+    cluster_and_client,
+    on_fake_cluster,
+    running_cluster,
+)
 from tests.client.fake_node import Peer, fails_with, stays_silent
 from tests.client.virtual_time import both_backends
 
@@ -57,72 +63,67 @@ async def test_there_is_one_connection_to_each_node() -> None:
         assert [len(node.dialled) for node in cluster.nodes.values()] == [1, 1, 1]
 
 
-@both_backends
-async def test_frames_to_several_leaders_do_not_wait_for_each_other() -> None:
-    async with cluster_and_client() as (cluster, db):
-        waiting: list[tuple[Peer, m.Message]] = []
+@on_fake_cluster
+async def test_frames_to_several_leaders_do_not_wait_for_each_other(cluster, db) -> None:
+    waiting: list[tuple[Peer, m.Message]] = []
 
-        def hold(peer: Peer, message: m.Message) -> None:
-            waiting.append((peer, message))
-            if len(waiting) == 3:
-                for one, held in waiting:
-                    one.node._answer(one, held)
+    def hold(peer: Peer, message: m.Message) -> None:
+        waiting.append((peer, message))
+        if len(waiting) == 3:
+            for one, held in waiting:
+                one.node._answer(one, held)
 
-        for node in cluster.nodes.values():
-            node.script(m.Publish, hold)
-        assert len(await db.publish_many("orders", events(30))) == 30
-
-
-@both_backends
-async def test_get_goes_to_the_partition_leader() -> None:
-    async with cluster_and_client() as (cluster, db):
-        results = await db.publish_many("orders", events(9))
-        for result in results:
-            assert await db.get("orders", result.message_id) is not None
-        for node in cluster.nodes.values():
-            assert all(node.leads("orders", ask.partition) for ask in node.got(m.Get))
+    for node in cluster.nodes.values():
+        node.script(m.Publish, hold)
+    assert len(await db.publish_many("orders", events(30))) == 30
 
 
-@both_backends
-async def test_leader_hint_is_followed_without_backoff() -> None:
-    async with cluster_and_client() as (cluster, db):
-        cluster.lead("orders", 0, "n3", tell=False)
-        began_s = anyio.current_time()
-        for _ in range(3):
-            await db.publish("orders", b"", key=KEY_1)
-            await db.publish("orders", b"", key=KEY_0)
-            await anyio.sleep(0.2)
-        assert anyio.current_time() - began_s == pytest.approx(0.6)
-        assert len(cluster["n1"].got(m.Publish)) == 1, (
-            "the new leader should be cached after one attempt"
-        )
+@on_fake_cluster
+async def test_get_goes_to_the_partition_leader(cluster, db) -> None:
+    results = await db.publish_many("orders", events(9))
+    for result in results:
+        assert await db.get("orders", result.message_id) is not None
+    for node in cluster.nodes.values():
+        assert all(node.leads("orders", ask.partition) for ask in node.got(m.Get))
 
 
-@both_backends
-async def test_leader_change_notice_triggers_a_refresh() -> None:
-    async with cluster_and_client() as (cluster, db):
-        cluster.lead("orders", 0, "n3")
-        await anyio.sleep(0.01)
+@on_fake_cluster
+async def test_leader_hint_is_followed_without_backoff(cluster, db) -> None:
+    cluster.lead("orders", 0, "n3", tell=False)
+    began_s = anyio.current_time()
+    for _ in range(3):
+        await db.publish("orders", b"", key=KEY_1)
         await db.publish("orders", b"", key=KEY_0)
-        assert published(cluster) == {"n1": set(), "n2": set(), "n3": {0}}
-        assert len(cluster["n1"].got(m.DescribeTopic)) == 1
-
-
-@both_backends
-async def test_refresh_asks_the_notifying_node() -> None:
-    """Another node may have stale metadata, which the client must ignore."""
-    async with cluster_and_client() as (cluster, db):
-        await db.publish_many("orders", events(30))
-        one = cluster["n1"]
-        one.view = (cluster.version, cluster.leaders)
-        cluster.lead("orders", 0, "n3")
         await anyio.sleep(0.2)
-        assert sum(len(node.got(m.DescribeTopic)) for node in cluster.nodes.values()) <= 3
-        cluster["n1"].received.clear()
-        assert (await db.topic("orders")).leaders[0] == "n1:9000", "out of date"
-        await db.publish("orders", b"", key=KEY_0)
-        assert one.got(m.DescribeTopic)
-        assert not one.got(m.Publish)
+    assert anyio.current_time() - began_s == pytest.approx(0.6)
+    assert len(cluster["n1"].got(m.Publish)) == 1, (
+        "the new leader should be cached after one attempt"
+    )
+
+
+@on_fake_cluster
+async def test_leader_change_notice_triggers_a_refresh(cluster, db) -> None:
+    cluster.lead("orders", 0, "n3")
+    await anyio.sleep(0.01)
+    await db.publish("orders", b"", key=KEY_0)
+    assert published(cluster) == {"n1": set(), "n2": set(), "n3": {0}}
+    assert len(cluster["n1"].got(m.DescribeTopic)) == 1
+
+
+@on_fake_cluster
+async def test_refresh_asks_the_notifying_node(cluster, db) -> None:
+    """Another node may have stale metadata, which the client must ignore."""
+    await db.publish_many("orders", events(30))
+    one = cluster["n1"]
+    one.view = (cluster.version, cluster.leaders)
+    cluster.lead("orders", 0, "n3")
+    await anyio.sleep(0.2)
+    assert sum(len(node.got(m.DescribeTopic)) for node in cluster.nodes.values()) <= 3
+    cluster["n1"].received.clear()
+    assert (await db.topic("orders")).leaders[0] == "n1:9000", "out of date"
+    await db.publish("orders", b"", key=KEY_0)
+    assert one.got(m.DescribeTopic)
+    assert not one.got(m.Publish)
 
 
 @both_backends
@@ -172,14 +173,13 @@ async def test_unannounced_new_leader_is_found() -> None:
         cluster.fail_over("n2", "n3", tell=False)
 
 
-@both_backends
-async def test_missing_leader_is_reported_at_the_deadline() -> None:
-    async with cluster_and_client() as (cluster, db):
-        cluster.lead("orders", 0, "")
-        with pytest.raises(Overloaded, match="has no leader"):
-            await db.publish("orders", b"", key=KEY_0)
-        asked = len(cluster["n1"].got(m.Publish)) + len(cluster["n1"].got(m.DescribeTopic))
-        assert 40 < asked < 120, "expected frequent polling without a busy loop"
+@on_fake_cluster
+async def test_missing_leader_is_reported_at_the_deadline(cluster, db) -> None:
+    cluster.lead("orders", 0, "")
+    with pytest.raises(Overloaded, match="has no leader"):
+        await db.publish("orders", b"", key=KEY_0)
+    asked = len(cluster["n1"].got(m.Publish)) + len(cluster["n1"].got(m.DescribeTopic))
+    assert 40 < asked < 120, "expected frequent polling without a busy loop"
 
 
 @both_backends
@@ -198,15 +198,14 @@ async def test_overloaded_new_leader_does_not_mask_an_unknown_outcome() -> None:
         cluster.fail_over("n2", "n3")
 
 
-@both_backends
-async def test_redirect_loop_ends_at_the_deadline() -> None:
-    async with cluster_and_client() as (cluster, db):
-        for one, other in (("n1", "n2:9000"), ("n2", "n1:9000")):
-            refusal = NotLeader("no", details={"leader": other})
-            cluster[one].script(m.Publish, *[fails_with(refusal)] * 1000)
-        with pytest.raises(NotLeader):
-            await db.publish("orders", b"", key=KEY_0)
-        assert cluster.total(m.Publish) < 150
+@on_fake_cluster
+async def test_redirect_loop_ends_at_the_deadline(cluster, db) -> None:
+    for one, other in (("n1", "n2:9000"), ("n2", "n1:9000")):
+        refusal = NotLeader("no", details={"leader": other})
+        cluster[one].script(m.Publish, *[fails_with(refusal)] * 1000)
+    with pytest.raises(NotLeader):
+        await db.publish("orders", b"", key=KEY_0)
+    assert cluster.total(m.Publish) < 150
 
 
 @both_backends
@@ -287,14 +286,13 @@ async def test_refresh_works_when_the_default_node_is_unresponsive() -> None:
         cluster.fail_over("n1", "n3", tell=False)
 
 
-@both_backends
-async def test_unresponsive_node_is_replaced_within_the_default_timeout() -> None:
-    async with cluster_and_client() as (cluster, db):
-        cluster["n1"].silent = True
-        began_s = anyio.current_time()
-        await db.topics()
-        assert anyio.current_time() - began_s < CLUSTER_DEAD_S + 6
-        assert cluster["n2"].got(m.ListTopics) or cluster["n3"].got(m.ListTopics)
+@on_fake_cluster
+async def test_unresponsive_node_is_replaced_within_the_default_timeout(cluster, db) -> None:
+    cluster["n1"].silent = True
+    began_s = anyio.current_time()
+    await db.topics()
+    assert anyio.current_time() - began_s < CLUSTER_DEAD_S + 6
+    assert cluster["n2"].got(m.ListTopics) or cluster["n3"].got(m.ListTopics)
 
 
 @both_backends
@@ -330,21 +328,19 @@ async def test_dead_configured_address_is_skipped() -> None:
             await db.publish_many("orders", events(30))
 
 
-@both_backends
-async def test_not_found_from_a_lagging_leader_is_retried() -> None:
-    async with cluster_and_client() as (cluster, db):
-        refusal = fails_with(NotFound("no topic orders"))
-        cluster["n2"].script(m.Publish, *[refusal] * 3)
-        assert (await db.publish("orders", b"", key=KEY_1)).offset == 0
+@on_fake_cluster
+async def test_not_found_from_a_lagging_leader_is_retried(cluster, db) -> None:
+    refusal = fails_with(NotFound("no topic orders"))
+    cluster["n2"].script(m.Publish, *[refusal] * 3)
+    assert (await db.publish("orders", b"", key=KEY_1)).offset == 0
 
 
-@both_backends
-async def test_not_found_from_a_hinted_leader_is_retried() -> None:
-    async with cluster_and_client() as (cluster, db):
-        moved = NotLeader("no", details={"leader": "n3:9000"})
-        cluster["n2"].script(m.Publish, fails_with(moved))
-        cluster["n3"].script(m.Publish, fails_with(NotFound("no topic orders")))
-        assert (await db.publish("orders", b"", key=KEY_1)).offset == 0
+@on_fake_cluster
+async def test_not_found_from_a_hinted_leader_is_retried(cluster, db) -> None:
+    moved = NotLeader("no", details={"leader": "n3:9000"})
+    cluster["n2"].script(m.Publish, fails_with(moved))
+    cluster["n3"].script(m.Publish, fails_with(NotFound("no topic orders")))
+    assert (await db.publish("orders", b"", key=KEY_1)).offset == 0
 
 
 @both_backends
@@ -373,35 +369,31 @@ async def test_two_connections_to_one_node_count_as_one_not_found() -> None:
         assert (await db.publish("new", b"")).offset == 0
 
 
-@both_backends
-async def test_a_topic_that_no_node_has_is_not_found() -> None:
-    async with cluster_and_client() as (cluster, db):
-        cluster.topics.clear()
-        with pytest.raises(NotFound):
-            await db.publish("orders", b"", key=KEY_1)
+@on_fake_cluster
+async def test_a_topic_that_no_node_has_is_not_found(cluster, db) -> None:
+    cluster.topics.clear()
+    with pytest.raises(NotFound):
+        await db.publish("orders", b"", key=KEY_1)
 
 
-@both_backends
-async def test_idle_connection_is_closed() -> None:
-    async with cluster_and_client() as (cluster, db):
-        await db.publish_many("orders", events(30))
-        await anyio.sleep(2 * IDLE_S)
-        assert [len(node.peers) for node in cluster.nodes.values()] == [1, 0, 0]
-        await db.publish_many("orders", events(30))
-        assert [len(node.dialled) for node in cluster.nodes.values()] == [1, 2, 2]
+@on_fake_cluster
+async def test_idle_connection_is_closed(cluster, db) -> None:
+    await db.publish_many("orders", events(30))
+    await anyio.sleep(2 * IDLE_S)
+    assert [len(node.peers) for node in cluster.nodes.values()] == [1, 0, 0]
+    await db.publish_many("orders", events(30))
+    assert [len(node.dialled) for node in cluster.nodes.values()] == [1, 2, 2]
 
 
-@both_backends
-async def test_node_of_another_cluster_is_rejected() -> None:
-    async with cluster_and_client() as (cluster, db):
+@on_fake_cluster
+async def test_node_of_another_cluster_is_rejected(cluster, db) -> None:
+    def stranger(peer: Peer, _hello: m.Message) -> None:
+        peer.send(m.Welcome(PROTOCOL_VERSION, "other", "n2", 0, 2**24, "n2:9000"))
 
-        def stranger(peer: Peer, _hello: m.Message) -> None:
-            peer.send(m.Welcome(PROTOCOL_VERSION, "other", "n2", 0, 2**24, "n2:9000"))
-
-        cluster["n2"].script(m.Hello, *[stranger] * 1000)
-        with pytest.raises(Exception, match="belongs to another cluster"):
-            await db.publish("orders", b"", key=KEY_1)
-        assert not cluster["n2"].got(m.Publish)
+    cluster["n2"].script(m.Hello, *[stranger] * 1000)
+    with pytest.raises(Exception, match="belongs to another cluster"):
+        await db.publish("orders", b"", key=KEY_1)
+    assert not cluster["n2"].got(m.Publish)
 
 
 @both_backends
@@ -416,13 +408,12 @@ async def test_closing_notifies_every_node() -> None:
             assert not node.peers
 
 
-@both_backends
-async def test_a_publish_that_is_never_answered_ends_with_the_deadline() -> None:
-    async with cluster_and_client() as (cluster, db):
-        await db.publish_many("orders", events(30))
-        cluster["n2"].script(m.Publish, *[stays_silent] * 9)
-        with pytest.raises(Timeout):
-            await db.publish("orders", b"", key=KEY_1)
+@on_fake_cluster
+async def test_a_publish_that_is_never_answered_ends_with_the_deadline(cluster, db) -> None:
+    await db.publish_many("orders", events(30))
+    cluster["n2"].script(m.Publish, *[stays_silent] * 9)
+    with pytest.raises(Timeout):
+        await db.publish("orders", b"", key=KEY_1)
 
 
 @both_backends

@@ -14,6 +14,7 @@ from tests.client.fake_node import (
     client_of,
     fails_with,
     node_and_client,
+    on_fake_node,
     one_delivery,
     running_node,
     stays_silent,
@@ -25,40 +26,35 @@ async def publish(db: Client, count: int, topic: str = "orders") -> None:
     await db.publish_many(topic, [Event(payload=b"%d" % i) for i in range(count)])
 
 
-@both_backends
-async def test_delivery_exposes_all_event_fields() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish(
-            "orders", b"p", message_id="a", key=b"k", meta={"n": None}, at=WALL_MS + 100
-        )
-        node.now_ms += 107
-        async with db.consume("orders", group="g") as events:
+@on_fake_node
+async def test_delivery_exposes_all_event_fields(node, db) -> None:
+    await db.publish("orders", b"p", message_id="a", key=b"k", meta={"n": None}, at=WALL_MS + 100)
+    node.now_ms += 107
+    async with db.consume("orders", group="g") as events:
+        ev = await anext(events)
+        assert (ev.message_id, ev.payload, ev.key, ev.meta) == ("a", b"p", b"k", {"n": None})
+        assert (ev.schedule_ts, ev.published_ts) == (WALL_MS + 100, WALL_MS)
+        assert (ev.partition, ev.offset, ev.position, ev.attempt) == (0, 0, 0, 1)
+        assert ev.lateness_ms == 7
+        assert repr(ev) == "<Delivery 'a' partition=0 position=0 attempt=1>"
+
+
+@on_fake_node
+async def test_an_event_without_key_and_headers_has_none(db) -> None:
+    await db.publish("orders", b"")
+    async with db.consume("orders", group="g") as events:
+        ev = await anext(events)
+        assert (ev.key, ev.meta, ev.payload) == (None, {}, b"")
+
+
+@on_fake_node
+async def test_deliveries_come_in_the_order_of_their_positions(db) -> None:
+    await publish(db, 10)
+    async with db.consume("orders", group="g", credits=3) as events:
+        for i in range(10):
             ev = await anext(events)
-            assert (ev.message_id, ev.payload, ev.key, ev.meta) == ("a", b"p", b"k", {"n": None})
-            assert (ev.schedule_ts, ev.published_ts) == (WALL_MS + 100, WALL_MS)
-            assert (ev.partition, ev.offset, ev.position, ev.attempt) == (0, 0, 0, 1)
-            assert ev.lateness_ms == 7
-            assert repr(ev) == "<Delivery 'a' partition=0 position=0 attempt=1>"
-
-
-@both_backends
-async def test_an_event_without_key_and_headers_has_none() -> None:
-    async with node_and_client() as (_, db):
-        await db.publish("orders", b"")
-        async with db.consume("orders", group="g") as events:
-            ev = await anext(events)
-            assert (ev.key, ev.meta, ev.payload) == (None, {}, b"")
-
-
-@both_backends
-async def test_deliveries_come_in_the_order_of_their_positions() -> None:
-    async with node_and_client() as (_, db):
-        await publish(db, 10)
-        async with db.consume("orders", group="g", credits=3) as events:
-            for i in range(10):
-                ev = await anext(events)
-                assert (ev.position, ev.payload) == (i, b"%d" % i)
-                await ev.ack()
+            assert (ev.position, ev.payload) == (i, b"%d" % i)
+            await ev.ack()
 
 
 @both_backends
@@ -72,18 +68,17 @@ async def test_iteration_waits_for_events_that_are_not_due_yet() -> None:
         assert (await anext(events)).payload == b"later"
 
 
-@both_backends
-async def test_credits_limit_unsettled_events() -> None:
-    async with node_and_client() as (node, db):
-        await publish(db, 10)
-        async with db.consume("orders", group="g", credits=4) as events:
-            held = [await anext(events) for _ in range(4)]
-            with anyio.move_on_after(1) as waited:
-                await anext(events)
-            assert waited.cancelled_caught
-            assert len(node.cursor("orders", 0, "g").leases) == 4
-            await held[0].ack()
-            assert (await anext(events)).position == 4
+@on_fake_node
+async def test_credits_limit_unsettled_events(node, db) -> None:
+    await publish(db, 10)
+    async with db.consume("orders", group="g", credits=4) as events:
+        held = [await anext(events) for _ in range(4)]
+        with anyio.move_on_after(1) as waited:
+            await anext(events)
+        assert waited.cancelled_caught
+        assert len(node.cursor("orders", 0, "g").leases) == 4
+        await held[0].ack()
+        assert (await anext(events)).position == 4
 
 
 @both_backends
@@ -121,36 +116,34 @@ async def test_a_batch_is_a_sequence_of_deliveries() -> None:
                 batch[9]
 
 
-@both_backends
-async def test_several_tasks_share_a_subscription() -> None:
-    async with node_and_client() as (_, db):
-        await publish(db, 20)
-        seen: list[int] = []
-        async with db.consume("orders", group="g", credits=5) as events:
+@on_fake_node
+async def test_several_tasks_share_a_subscription(db) -> None:
+    await publish(db, 20)
+    seen: list[int] = []
+    async with db.consume("orders", group="g", credits=5) as events:
 
-            async def work() -> None:
-                async for ev in events:
-                    seen.append(ev.position)
-                    await ev.ack()
-                    if len(seen) == 20:
-                        tasks.cancel_scope.cancel()
+        async def work() -> None:
+            async for ev in events:
+                seen.append(ev.position)
+                await ev.ack()
+                if len(seen) == 20:
+                    tasks.cancel_scope.cancel()
 
-            async with anyio.create_task_group() as tasks:
-                for _ in range(3):
-                    tasks.start_soon(work)
-        assert sorted(seen) == list(range(20))
+        async with anyio.create_task_group() as tasks:
+            for _ in range(3):
+                tasks.start_soon(work)
+    assert sorted(seen) == list(range(20))
 
 
-@both_backends
-async def test_leaving_releases_buffered_events() -> None:
-    async with node_and_client() as (node, db):
-        await publish(db, 10)
-        async with db.consume("orders", group="g") as events:
-            await (await anext(events)).ack()
-        assert isinstance(node.received[-1], m.Unsubscribe)
-        assert not node.cursor("orders", 0, "g").leases
-        async with db.consume("orders", group="g") as events:
-            assert (await anext(events)).position == 1
+@on_fake_node
+async def test_leaving_releases_buffered_events(node, db) -> None:
+    await publish(db, 10)
+    async with db.consume("orders", group="g") as events:
+        await (await anext(events)).ack()
+    assert isinstance(node.received[-1], m.Unsubscribe)
+    assert not node.cursor("orders", 0, "g").leases
+    async with db.consume("orders", group="g") as events:
+        assert (await anext(events)).position == 1
 
 
 @both_backends
@@ -165,46 +158,42 @@ async def test_leaving_ends_the_iteration_of_other_tasks() -> None:
             await anyio.wait_all_tasks_blocked()
 
 
-@both_backends
-async def test_leaving_does_not_wait_long_for_a_node_that_hangs() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Unsubscribe, stays_silent)
+@on_fake_node
+async def test_leaving_does_not_wait_long_for_a_node_that_hangs(node, db) -> None:
+    node.script(m.Unsubscribe, stays_silent)
+    async with db.consume("orders", group="g"):
+        started_s = anyio.current_time()
+    assert anyio.current_time() - started_s == pytest.approx(2)
+
+
+@on_fake_node
+async def test_block_exception_propagates_and_unsubscribes(node, db) -> None:
+    with pytest.raises(ValueError, match="mine"):
         async with db.consume("orders", group="g"):
-            started_s = anyio.current_time()
-        assert anyio.current_time() - started_s == pytest.approx(2)
+            raise ValueError("mine")
+    assert node.got(m.Unsubscribe)
 
 
-@both_backends
-async def test_block_exception_propagates_and_unsubscribes() -> None:
-    async with node_and_client() as (node, db):
-        with pytest.raises(ValueError, match="mine"):
-            async with db.consume("orders", group="g"):
-                raise ValueError("mine")
-        assert node.got(m.Unsubscribe)
+@on_fake_node
+async def test_subscription_options_reach_the_node(node, db) -> None:
+    start = dt.datetime(1970, 1, 1, 0, 0, 1, tzinfo=dt.UTC)
+    async with (
+        db.consume("orders", group="g", credits=7, mode="shared", start=start),
+        db.consume("orders", group="h", start="latest"),
+    ):
+        first, second = node.got(m.Subscribe)
+    assert (first.group, first.mode, first.start, first.credits) == ("g", "shared", 1000, 7)
+    assert (second.group, second.mode, second.start, second.credits) == (
+        *("h", "ordered", "latest", 256),
+    )
+    assert first.subscription != second.subscription
 
 
-@both_backends
-async def test_subscription_options_reach_the_node() -> None:
-    async with node_and_client() as (node, db):
-        start = dt.datetime(1970, 1, 1, 0, 0, 1, tzinfo=dt.UTC)
-        async with (
-            db.consume("orders", group="g", credits=7, mode="shared", start=start),
-            db.consume("orders", group="h", start="latest"),
-        ):
-            first, second = node.got(m.Subscribe)
-        assert (first.group, first.mode, first.start, first.credits) == ("g", "shared", 1000, 7)
-        assert (second.group, second.mode, second.start, second.credits) == (
-            *("h", "ordered", "latest", 256),
-        )
-        assert first.subscription != second.subscription
-
-
-@both_backends
-async def test_an_unknown_topic_cannot_be_consumed() -> None:
-    async with node_and_client() as (_, db):
-        with pytest.raises(NotFound, match="no topic none"):
-            async with db.consume("none", group="g"):
-                raise AssertionError("not reached")
+@on_fake_node
+async def test_an_unknown_topic_cannot_be_consumed(db) -> None:
+    with pytest.raises(NotFound, match="no topic none"):
+        async with db.consume("none", group="g"):
+            raise AssertionError("not reached")
 
 
 @pytest.mark.parametrize(
@@ -218,13 +207,14 @@ async def test_an_unknown_topic_cannot_be_consumed() -> None:
         {"start": "soon"},
     ],
 )
-@both_backends
-async def test_invalid_options_are_rejected_before_sending(arguments: dict[str, Any]) -> None:
-    async with node_and_client() as (node, db):
-        with pytest.raises(InvalidArgument):
-            async with db.consume(**{"topic": "orders", "group": "g", **arguments}):
-                raise AssertionError("not reached")
-        assert not node.got(m.Subscribe)
+@on_fake_node
+async def test_invalid_options_are_rejected_before_sending(
+    node, db, arguments: dict[str, Any]
+) -> None:
+    with pytest.raises(InvalidArgument):
+        async with db.consume(**{"topic": "orders", "group": "g", **arguments}):
+            raise AssertionError("not reached")
+    assert not node.got(m.Subscribe)
 
 
 @pytest.mark.parametrize("limit", [0, -1, None, 1.5])
@@ -235,22 +225,20 @@ async def test_a_batch_holds_at_least_one_event(limit: Any) -> None:
             await anext(events.batches(max_events=limit))
 
 
-@both_backends
-async def test_subscribe_is_retried_while_the_node_is_overloaded() -> None:
-    async with node_and_client() as (node, db):
-        await publish(db, 1)
-        node.script(m.Subscribe, *[fails_with(Overloaded("starting"))] * 3)
-        async with db.consume("orders", group="g") as events:
-            assert (await anext(events)).position == 0
+@on_fake_node
+async def test_subscribe_is_retried_while_the_node_is_overloaded(node, db) -> None:
+    await publish(db, 1)
+    node.script(m.Subscribe, *[fails_with(Overloaded("starting"))] * 3)
+    async with db.consume("orders", group="g") as events:
+        assert (await anext(events)).position == 0
 
 
-@both_backends
-async def test_a_node_that_stays_busy_is_reported_at_the_deadline() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Subscribe, *[fails_with(Overloaded("starting"))] * 100)
-        with pytest.raises(Overloaded, match="starting"):
-            async with db.consume("orders", group="g"):
-                raise AssertionError("not reached")
+@on_fake_node
+async def test_a_node_that_stays_busy_is_reported_at_the_deadline(node, db) -> None:
+    node.script(m.Subscribe, *[fails_with(Overloaded("starting"))] * 100)
+    with pytest.raises(Overloaded, match="starting"):
+        async with db.consume("orders", group="g"):
+            raise AssertionError("not reached")
 
 
 @pytest.mark.parametrize("column", ["positions", "offsets", "published", "attempts", "batch"])
@@ -269,25 +257,23 @@ async def test_a_delivery_whose_columns_disagree_ends_the_connection(column: str
                 await db.ping()
 
 
-@both_backends
-async def test_a_node_that_sends_more_than_the_credits_breaks_the_protocol() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Ping, lambda peer, _: peer.send(*[one_delivery()] * 3))
-        async with db.consume("orders", group="g", credits=2):
-            with pytest.raises(ProtocolError, match="sent 1 events; it had 0 credits"):
-                await db.ping()
+@on_fake_node
+async def test_a_node_that_sends_more_than_the_credits_breaks_the_protocol(node, db) -> None:
+    node.script(m.Ping, lambda peer, _: peer.send(*[one_delivery()] * 3))
+    async with db.consume("orders", group="g", credits=2):
+        with pytest.raises(ProtocolError, match="sent 1 events; it had 0 credits"):
+            await db.ping()
 
 
-@both_backends
-async def test_deliveries_that_arrive_after_leaving_are_dropped() -> None:
-    async with node_and_client() as (node, db):
-        async with db.consume("orders", group="g"):
-            pass
+@on_fake_node
+async def test_deliveries_that_arrive_after_leaving_are_dropped(node, db) -> None:
+    async with db.consume("orders", group="g"):
+        pass
 
-        def deliver_late(peer: Peer, message: m.Message) -> None:
-            assert isinstance(message, m.Ping)
-            peer.send(one_delivery(), m.Pong(message.request, 0))
+    def deliver_late(peer: Peer, message: m.Message) -> None:
+        assert isinstance(message, m.Ping)
+        peer.send(one_delivery(), m.Pong(message.request, 0))
 
-        node.script(m.Ping, deliver_late)
-        await db.ping()
-        assert len(node.got(m.Hello)) == 1, "the connection is still the first one"
+    node.script(m.Ping, deliver_late)
+    await db.ping()
+    assert len(node.got(m.Hello)) == 1, "the connection is still the first one"

@@ -32,6 +32,7 @@ from tests.client.fake_node import (
     cuts,
     fails_with,
     node_and_client,
+    on_fake_node,
     running_node,
     stays_silent,
 )
@@ -44,43 +45,39 @@ def sent(node: FakeNode, i: int = -1) -> EventBatch:
     return EventBatch(node.got(m.Publish)[i].batch)
 
 
-@both_backends
-async def test_publish_returns_the_offset_and_duplicate_flag() -> None:
-    async with node_and_client() as (_, db):
-        first = await db.publish("orders", b"hi", message_id="a", at=WALL_MS)
-        again = await db.publish("orders", b"hi", message_id="a", at=WALL_MS)
-        assert first == PublishResult("a", 0, 0, duplicate=False)
-        assert again == PublishResult("a", 0, 0, duplicate=True)
+@on_fake_node
+async def test_publish_returns_the_offset_and_duplicate_flag(db) -> None:
+    first = await db.publish("orders", b"hi", message_id="a", at=WALL_MS)
+    again = await db.publish("orders", b"hi", message_id="a", at=WALL_MS)
+    assert first == PublishResult("a", 0, 0, duplicate=False)
+    assert again == PublishResult("a", 0, 0, duplicate=True)
 
 
-@both_backends
-async def test_an_id_with_other_content_is_a_conflict() -> None:
-    async with node_and_client() as (_, db):
-        await db.publish("orders", b"hi", message_id="a")
-        with pytest.raises(Conflict, match="taken"):
-            await db.publish("orders", b"ho", message_id="a")
+@on_fake_node
+async def test_an_id_with_other_content_is_a_conflict(db) -> None:
+    await db.publish("orders", b"hi", message_id="a")
+    with pytest.raises(Conflict, match="taken"):
+        await db.publish("orders", b"ho", message_id="a")
 
 
-@both_backends
-async def test_every_field_of_a_publish_arrives() -> None:
-    async with node_and_client() as (node, db):
-        at = dt.datetime.fromtimestamp(WALL_MS / 1000, dt.UTC)
-        await db.publish("orders", b"p", message_id="é", key=b"k", meta={"n": 1}, at=at)
-        batch = sent(node)
-        assert (batch.message_id(0), batch.payload(0), batch.key(0)) == ("é".encode(), b"p", b"k")
-        assert (batch.meta(0), batch.due[0], batch.flags[0]) == (b"\x81\xa1n\x01", WALL_MS, 0)
+@on_fake_node
+async def test_every_field_of_a_publish_arrives(node, db) -> None:
+    at = dt.datetime.fromtimestamp(WALL_MS / 1000, dt.UTC)
+    await db.publish("orders", b"p", message_id="é", key=b"k", meta={"n": 1}, at=at)
+    batch = sent(node)
+    assert (batch.message_id(0), batch.payload(0), batch.key(0)) == ("é".encode(), b"p", b"k")
+    assert (batch.meta(0), batch.due[0], batch.flags[0]) == (b"\x81\xa1n\x01", WALL_MS, 0)
 
 
-@both_backends
-async def test_relative_due_time_is_flagged() -> None:
+@on_fake_node
+async def test_relative_due_time_is_flagged(node, db) -> None:
     """The flag makes a later retry a duplicate instead of a conflict."""
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"", message_id="a", after=1.5)
-        assert (sent(node).due[0], sent(node).flags[0]) == (WALL_MS + 1500, RELATIVE)
-        node.now_ms += 60_000
-        assert (await db.publish("orders", b"", message_id="a", after=1.5)).duplicate
-        await db.publish("orders", b"")
-        assert (sent(node).due[0], sent(node).flags[0]) == (NOW, RELATIVE)
+    await db.publish("orders", b"", message_id="a", after=1.5)
+    assert (sent(node).due[0], sent(node).flags[0]) == (WALL_MS + 1500, RELATIVE)
+    node.now_ms += 60_000
+    assert (await db.publish("orders", b"", message_id="a", after=1.5)).duplicate
+    await db.publish("orders", b"")
+    assert (sent(node).due[0], sent(node).flags[0]) == (NOW, RELATIVE)
 
 
 @pytest.mark.parametrize(
@@ -94,16 +91,15 @@ async def test_relative_due_time_is_flagged() -> None:
         ({}, None),
     ],
 )
-@both_backends
+@on_fake_node
 async def test_an_expiry_is_a_time_or_counts_from_the_due_time(
-    times: dict[str, Any], expires_ts: int | None
+    node, db, times: dict[str, Any], expires_ts: int | None
 ) -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"p", key=b"k", meta={"n": 1}, **times)
-        async with db.publisher("orders") as buffered:
-            await buffered.send(b"p", key=b"k", meta={"n": 1}, **times)
-        for batch in (sent(node, -2), sent(node)):
-            assert (batch.expires(0), batch.key(0), batch.payload(0)) == (expires_ts, b"k", b"p")
+    await db.publish("orders", b"p", key=b"k", meta={"n": 1}, **times)
+    async with db.publisher("orders") as buffered:
+        await buffered.send(b"p", key=b"k", meta={"n": 1}, **times)
+    for batch in (sent(node, -2), sent(node)):
+        assert (batch.expires(0), batch.key(0), batch.payload(0)) == (expires_ts, b"k", b"p")
 
 
 @pytest.mark.parametrize(
@@ -126,27 +122,25 @@ async def test_an_expiry_is_a_time_or_counts_from_the_due_time(
         ({"acks": 1}, InvalidArgument),
     ],
 )
-@both_backends
+@on_fake_node
 async def test_bad_arguments_are_refused_before_anything_is_sent(
-    arguments: dict[str, Any], error: type[Exception]
+    node, db, arguments: dict[str, Any], error: type[Exception]
 ) -> None:
-    async with node_and_client() as (node, db):
-        with pytest.raises(error):
-            await db.publish(**{"topic": "orders", "payload": b"", **arguments})
-        assert not node.got(m.Publish)
+    with pytest.raises(error):
+        await db.publish(**{"topic": "orders", "payload": b"", **arguments})
+    assert not node.got(m.Publish)
 
 
 @pytest.mark.parametrize(
     ("acks", "number"), [(None, None), ("leader", 0), ("quorum", 1), ("all", 2)]
 )
-@both_backends
-async def test_acks_level_reaches_the_node(acks: str | None, number: int | None) -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"", acks=acks)
-        await db.publish_many("orders", [Event(payload=b"")], acks=acks)
-        async with db.publisher("orders", acks=acks) as publisher:
-            await publisher.send(b"")
-        assert [message.acks for message in node.got(m.Publish)] == [number] * 3
+@on_fake_node
+async def test_acks_level_reaches_the_node(node, db, acks: str | None, number: int | None) -> None:
+    await db.publish("orders", b"", acks=acks)
+    await db.publish_many("orders", [Event(payload=b"")], acks=acks)
+    async with db.publisher("orders", acks=acks) as publisher:
+        await publisher.send(b"")
+    assert [message.acks for message in node.got(m.Publish)] == [number] * 3
 
 
 @both_backends
@@ -162,76 +156,72 @@ async def test_publish_many_returns_results_in_order() -> None:
         assert [r.offset for r in results[40:]] == [r.offset for r in results[:10]]
 
 
-@both_backends
-async def test_empty_publish_sends_no_request() -> None:
-    async with node_and_client() as (node, db):
-        assert await db.publish_many("orders", iter(())) == []
-        assert not node.got(m.Publish)
+@on_fake_node
+async def test_empty_publish_sends_no_request(node, db) -> None:
+    assert await db.publish_many("orders", iter(())) == []
+    assert not node.got(m.Publish)
 
 
-@both_backends
-async def test_non_event_items_are_rejected_before_sending() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"", message_id="a")
-        stored = StoredEvent(
-            state="pending",
-            message_id="a",
-            payload=b"",
-            meta={},
-            key=None,
-            schedule_ts=WALL_MS,
-            expires_ts=None,
-            published_ts=WALL_MS,
-            partition=0,
-            offset=0,
-        )
-        for wrong in (b"payload", {"payload": b""}, stored):
-            events: list[Any] = [Event(payload=b""), wrong]
-            with pytest.raises(TypeError, match=f"must be Event objects.*{type(wrong).__name__}"):
-                await db.publish_many("orders", events)
-        assert len(node.got(m.Publish)) == 1
+@on_fake_node
+async def test_non_event_items_are_rejected_before_sending(node, db) -> None:
+    await db.publish("orders", b"", message_id="a")
+    stored = StoredEvent(
+        state="pending",
+        message_id="a",
+        payload=b"",
+        meta={},
+        key=None,
+        schedule_ts=WALL_MS,
+        expires_ts=None,
+        published_ts=WALL_MS,
+        partition=0,
+        offset=0,
+    )
+    for wrong in (b"payload", {"payload": b""}, stored):
+        events: list[Any] = [Event(payload=b""), wrong]
+        with pytest.raises(TypeError, match=f"must be Event objects.*{type(wrong).__name__}"):
+            await db.publish_many("orders", events)
+    assert len(node.got(m.Publish)) == 1
 
 
-@both_backends
-async def test_large_publish_is_pipelined_in_bounded_frames() -> None:
-    async with node_and_client() as (node, db):
-        first: list[m.Message] = []
+@on_fake_node
+async def test_large_publish_is_pipelined_in_bounded_frames(node, db) -> None:
+    first: list[m.Message] = []
 
-        def hold(_: Peer, message: m.Message) -> None:
-            first.append(message)
+    def hold(_: Peer, message: m.Message) -> None:
+        first.append(message)
 
-        def release(peer: Peer, message: m.Message) -> None:
-            for offset, request in enumerate([*first, message]):
-                assert isinstance(request, m.Publish)
-                peer.send(m.Published(request.request, offset * FRAME_EVENTS))
+    def release(peer: Peer, message: m.Message) -> None:
+        for offset, request in enumerate([*first, message]):
+            assert isinstance(request, m.Publish)
+            peer.send(m.Published(request.request, offset * FRAME_EVENTS))
 
-        node.script(m.Publish, hold, release)
-        count = FRAME_EVENTS + 1
-        results = await db.publish_many("orders", [Event(payload=b"")] * count)
-        assert [r.offset for r in results] == list(range(count))
+    node.script(m.Publish, hold, release)
+    count = FRAME_EVENTS + 1
+    results = await db.publish_many("orders", [Event(payload=b"")] * count)
+    assert [r.offset for r in results] == list(range(count))
 
 
-@both_backends
-async def test_bytes_in_flight_are_bounded() -> None:
+@on_fake_node
+async def test_bytes_in_flight_are_bounded(node, db) -> None:
     """Only seven frames of slightly over 1 MiB fit in the 8 MiB limit."""
-    async with node_and_client() as (node, db):
-        waiting: list[m.Publish] = []
-        most = 0
+    waiting: list[m.Publish] = []
+    most = 0
 
-        def answer_the_oldest(peer: Peer, message: m.Message) -> None:
-            nonlocal most
-            assert isinstance(message, m.Publish)
-            waiting.append(message)
-            most = max(most, len(waiting))
-            if len(waiting) == 7 or len(node.got(m.Publish)) > 7:
-                peer.send(m.Published(waiting.pop(0).request, 0))
-            if len(node.got(m.Publish)) == 12:
-                for left in waiting:
-                    peer.send(m.Published(left.request, 0))
+    def answer_the_oldest(peer: Peer, message: m.Message) -> None:
+        nonlocal most
+        assert isinstance(message, m.Publish)
+        waiting.append(message)
+        most = max(most, len(waiting))
+        if len(waiting) == 7 or len(node.got(m.Publish)) > 7:
+            peer.send(m.Published(waiting.pop(0).request, 0))
+        if len(node.got(m.Publish)) == 12:
+            for left in waiting:
+                peer.send(m.Published(left.request, 0))
 
-        node.script(m.Publish, *[answer_the_oldest] * 12)
-        await db.publish_many("orders", [Event(payload=bytes(FRAME_BYTES))] * 12)
-        assert most == 7
+    node.script(m.Publish, *[answer_the_oldest] * 12)
+    await db.publish_many("orders", [Event(payload=bytes(FRAME_BYTES))] * 12)
+    assert most == 7
 
 
 @both_backends
@@ -249,20 +239,18 @@ async def test_cancelled_batches_are_not_sent() -> None:
             await db.publish("orders", b"")
 
 
-@both_backends
-async def test_overloaded_is_retried() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, *[fails_with(Overloaded("full"))] * 5)
-        result = await db.publish("orders", b"")
-        assert (result.offset, len(node.got(m.Publish))) == (0, 6)
+@on_fake_node
+async def test_overloaded_is_retried(node, db) -> None:
+    node.script(m.Publish, *[fails_with(Overloaded("full"))] * 5)
+    result = await db.publish("orders", b"")
+    assert (result.offset, len(node.got(m.Publish))) == (0, 6)
 
 
-@both_backends
-async def test_overload_beyond_the_deadline_is_raised() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, *[fails_with(Overloaded("full"))] * 100)
-        with pytest.raises(Overloaded, match="full"):
-            await db.publish("orders", b"")
+@on_fake_node
+async def test_overload_beyond_the_deadline_is_raised(node, db) -> None:
+    node.script(m.Publish, *[fails_with(Overloaded("full"))] * 100)
+    with pytest.raises(Overloaded, match="full"):
+        await db.publish("orders", b"")
 
 
 def stores_and_cuts(peer: Peer, message: m.Message) -> None:
@@ -280,82 +268,76 @@ def lags(peer: Peer, message: m.Message) -> None:
 
 @pytest.mark.parametrize("refuses", [fails_with(Overloaded("full")), lags])
 @pytest.mark.parametrize("first", [True, False])
-@both_backends
-async def test_rejection_does_not_mask_an_unknown_outcome(refuses: Script, *, first: bool) -> None:
+@on_fake_node
+async def test_rejection_does_not_mask_an_unknown_outcome(
+    node, db, refuses: Script, *, first: bool
+) -> None:
     """A caller told that nothing was stored might publish the event again with a new id."""
-    async with node_and_client() as (node, db):
-        node.script(
-            m.Publish, *([refuses, stays_silent] if first else [stores_and_cuts, *[refuses] * 100])
-        )
-        with pytest.raises((ConnectionLost, Timeout)):
-            await db.publish("orders", b"")
-
-
-@both_backends
-async def test_partly_overloaded_publish_reports_what_was_stored() -> None:
-    async with node_and_client() as (node, db):
-        node.script(
-            m.Publish,
-            lambda peer, it: peer.node._answer(peer, it),
-            *[fails_with(Overloaded("full"))] * 100,
-        )
-        with pytest.raises(Timeout, match="4,096 of 8,192 events were stored"):
-            await db.publish_many("orders", [Event(payload=b"")] * (2 * FRAME_EVENTS))
-
-
-@both_backends
-async def test_permanent_error_is_not_retried() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, fails_with(InvalidArgument("no")))
-        with pytest.raises(InvalidArgument, match="no"):
-            await db.publish("orders", b"")
-        assert len(node.got(m.Publish)) == 1
-
-
-@both_backends
-async def test_interrupted_publish_is_retried_with_the_same_id() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, stores_and_cuts)
-        result = await db.publish("orders", b"x")
-        assert (result.offset, result.duplicate) == (0, True)
-        assert sent(node, 0).ids() == sent(node, 1).ids()
-
-
-@both_backends
-async def test_unanswered_publish_times_out() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, stays_silent)
-        with pytest.raises(Timeout, match="no answer within 10 s"):
-            await db.publish("orders", b"")
-
-
-@both_backends
-async def test_unreachable_node_is_reported_at_the_deadline() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, cuts)
-        node.down = True
-        with pytest.raises(ConnectionLost, match="connection refused by node:9000"):
-            await db.publish("orders", b"")
-
-
-@both_backends
-async def test_one_failed_frame_fails_the_call_with_its_error() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, fails_with(Conflict("taken")))
-        with pytest.raises(Conflict, match="taken"):
-            await db.publish_many("orders", [Event(payload=b"")] * (2 * FRAME_EVENTS))
-
-
-@both_backends
-async def test_partition_count_is_cached_until_the_topic_is_deleted() -> None:
-    async with node_and_client() as (node, db):
+    node.script(
+        m.Publish, *([refuses, stays_silent] if first else [stores_and_cuts, *[refuses] * 100])
+    )
+    with pytest.raises((ConnectionLost, Timeout)):
         await db.publish("orders", b"")
-        assert not node.got(m.DescribeTopic)  # known from create_topic
-        node.topics.clear()
-        for _ in range(2):
-            with pytest.raises(NotFound, match="no topic orders"):
-                await db.publish("orders", b"")
-        assert len(node.got(m.DescribeTopic)) == 1
+
+
+@on_fake_node
+async def test_partly_overloaded_publish_reports_what_was_stored(node, db) -> None:
+    node.script(
+        m.Publish,
+        lambda peer, it: peer.node._answer(peer, it),
+        *[fails_with(Overloaded("full"))] * 100,
+    )
+    with pytest.raises(Timeout, match="4,096 of 8,192 events were stored"):
+        await db.publish_many("orders", [Event(payload=b"")] * (2 * FRAME_EVENTS))
+
+
+@on_fake_node
+async def test_permanent_error_is_not_retried(node, db) -> None:
+    node.script(m.Publish, fails_with(InvalidArgument("no")))
+    with pytest.raises(InvalidArgument, match="no"):
+        await db.publish("orders", b"")
+    assert len(node.got(m.Publish)) == 1
+
+
+@on_fake_node
+async def test_interrupted_publish_is_retried_with_the_same_id(node, db) -> None:
+    node.script(m.Publish, stores_and_cuts)
+    result = await db.publish("orders", b"x")
+    assert (result.offset, result.duplicate) == (0, True)
+    assert sent(node, 0).ids() == sent(node, 1).ids()
+
+
+@on_fake_node
+async def test_unanswered_publish_times_out(node, db) -> None:
+    node.script(m.Publish, stays_silent)
+    with pytest.raises(Timeout, match="no answer within 10 s"):
+        await db.publish("orders", b"")
+
+
+@on_fake_node
+async def test_unreachable_node_is_reported_at_the_deadline(node, db) -> None:
+    node.script(m.Publish, cuts)
+    node.down = True
+    with pytest.raises(ConnectionLost, match="connection refused by node:9000"):
+        await db.publish("orders", b"")
+
+
+@on_fake_node
+async def test_one_failed_frame_fails_the_call_with_its_error(node, db) -> None:
+    node.script(m.Publish, fails_with(Conflict("taken")))
+    with pytest.raises(Conflict, match="taken"):
+        await db.publish_many("orders", [Event(payload=b"")] * (2 * FRAME_EVENTS))
+
+
+@on_fake_node
+async def test_partition_count_is_cached_until_the_topic_is_deleted(node, db) -> None:
+    await db.publish("orders", b"")
+    assert not node.got(m.DescribeTopic)  # known from create_topic
+    node.topics.clear()
+    for _ in range(2):
+        with pytest.raises(NotFound, match="no topic orders"):
+            await db.publish("orders", b"")
+    assert len(node.got(m.DescribeTopic)) == 1
 
 
 @both_backends
@@ -373,38 +355,35 @@ async def test_retry_is_rerouted_when_the_topic_was_recreated() -> None:
         assert [each.partitions for each in node.got(m.Publish)] == [2, 2, 5]
 
 
-@both_backends
-async def test_publish_to_a_lagging_node_is_retried_with_the_same_ids() -> None:
+@on_fake_node
+async def test_publish_to_a_lagging_node_is_retried_with_the_same_ids(node, db) -> None:
     """The first frame is stored before the rejection, so its retry reports duplicates."""
-    async with node_and_client() as (node, db):
-        behind = fails_with(NotFound("2 partitions", details={"partitions": 2}))
-        node.script(m.Publish, node._answer, behind)
-        results = await db.publish_many("orders", [Event(payload=b"")] * (FRAME_EVENTS + 1))
-        assert [result.duplicate for result in results] == [True] * FRAME_EVENTS + [False]
-        assert len({*sent(node, 0).ids(), *sent(node, 1).ids()}) == len(results)
+    behind = fails_with(NotFound("2 partitions", details={"partitions": 2}))
+    node.script(m.Publish, node._answer, behind)
+    results = await db.publish_many("orders", [Event(payload=b"")] * (FRAME_EVENTS + 1))
+    assert [result.duplicate for result in results] == [True] * FRAME_EVENTS + [False]
+    assert len({*sent(node, 0).ids(), *sent(node, 1).ids()}) == len(results)
 
 
-@both_backends
-async def test_node_that_keeps_lagging_fails_the_publish() -> None:
-    async with node_and_client() as (node, db):
-        behind = fails_with(NotFound("2 partitions", details={"partitions": 2}))
-        node.script(m.Publish, *[behind] * 1000)
-        with pytest.raises(NotFound, match="2 partitions"):
-            await db.publish("orders", b"")
+@on_fake_node
+async def test_node_that_keeps_lagging_fails_the_publish(node, db) -> None:
+    behind = fails_with(NotFound("2 partitions", details={"partitions": 2}))
+    node.script(m.Publish, *[behind] * 1000)
+    with pytest.raises(NotFound, match="2 partitions"):
+        await db.publish("orders", b"")
 
 
-@both_backends
-async def test_missing_topic_fails_a_batch_without_bisection() -> None:
-    async with node_and_client() as (node, db):
-        node.topics.clear()
-        async with db.publisher("orders") as publisher:
-            sent = [await publisher.send(b"") for _ in range(100)]
-            with pytest.raises(NotFound):
-                await publisher.flush()
-        for each in sent:
-            with pytest.raises(NotFound, match="no topic orders"):
-                await each
-        assert len(node.got(m.Publish)) == 1
+@on_fake_node
+async def test_missing_topic_fails_a_batch_without_bisection(node, db) -> None:
+    node.topics.clear()
+    async with db.publisher("orders") as publisher:
+        sent = [await publisher.send(b"") for _ in range(100)]
+        with pytest.raises(NotFound):
+            await publisher.flush()
+    for each in sent:
+        with pytest.raises(NotFound, match="no topic orders"):
+            await each
+    assert len(node.got(m.Publish)) == 1
 
 
 @pytest.mark.parametrize(
@@ -415,17 +394,17 @@ async def test_missing_topic_fails_a_batch_without_bisection() -> None:
         m.Published(1, 0, duplicates=b"\1"),
     ],
 )
-@both_backends
-async def test_an_answer_with_columns_of_the_wrong_length_is_refused(answer: m.Published) -> None:
-    async with node_and_client() as (node, db):
+@on_fake_node
+async def test_an_answer_with_columns_of_the_wrong_length_is_refused(
+    node, db, answer: m.Published
+) -> None:
+    def send(peer: Peer, message: m.Message) -> None:
+        assert isinstance(message, m.Publish)
+        wrong = m.Published(
+            message.request, 0, offsets=answer.offsets, duplicates=answer.duplicates
+        )
+        peer.send(wrong)
 
-        def send(peer: Peer, message: m.Message) -> None:
-            assert isinstance(message, m.Publish)
-            wrong = m.Published(
-                message.request, 0, offsets=answer.offsets, duplicates=answer.duplicates
-            )
-            peer.send(wrong)
-
-        node.script(m.Publish, send)
-        with pytest.raises(ProtocolError, match="1 events does not have 1 entries"):
-            await db.publish("orders", b"")
+    node.script(m.Publish, send)
+    with pytest.raises(ProtocolError, match="1 events does not have 1 entries"):
+        await db.publish("orders", b"")

@@ -14,6 +14,7 @@ from tests.client.fake_node import (
     cuts,
     fails_with,
     node_and_client,
+    on_fake_node,
     one_delivery,
     running_node,
     settled,
@@ -22,18 +23,17 @@ from tests.client.fake_node import (
 from tests.client.virtual_time import block, both_backends
 
 
-@both_backends
-async def test_requests_survive_a_lost_connection() -> None:
-    async with node_and_client() as (node, db):
-        for kind, request in (
-            (m.Ping, db.ping),
-            (m.ListTopics, db.topics),
-            (m.Get, lambda: db.get("orders", "x")),
-            (m.Publish, lambda: db.publish("orders", b"")),
-        ):
-            node.script(kind, cuts)
-            await request()
-        assert len(node.got(m.Hello)) == 5
+@on_fake_node
+async def test_requests_survive_a_lost_connection(node, db) -> None:
+    for kind, request in (
+        (m.Ping, db.ping),
+        (m.ListTopics, db.topics),
+        (m.Get, lambda: db.get("orders", "x")),
+        (m.Publish, lambda: db.publish("orders", b"")),
+    ):
+        node.script(kind, cuts)
+        await request()
+    assert len(node.got(m.Hello)) == 5
 
 
 @both_backends
@@ -49,27 +49,24 @@ async def test_request_waits_out_a_short_outage() -> None:
         assert node.got(m.Publish)
 
 
-@both_backends
-async def test_attempts_to_reconnect_are_spaced_out() -> None:
-    async with node_and_client() as (node, _):
-        node.down = True
-        node.cut_all()
-        await anyio.sleep(60)
-        assert 25 <= len(node.dialled) <= 40
+@on_fake_node
+async def test_attempts_to_reconnect_are_spaced_out(node) -> None:
+    node.down = True
+    node.cut_all()
+    await anyio.sleep(60)
+    assert 25 <= len(node.dialled) <= 40
 
 
-@both_backends
-async def test_a_node_that_drops_every_connection_is_not_hammered() -> None:
-    async with node_and_client() as (node, _):
+@on_fake_node
+async def test_a_node_that_drops_every_connection_is_not_hammered(node) -> None:
+    def greet_and_cut(peer: Peer, message: m.Message) -> None:
+        node._answer(peer, message)
+        peer.cut()
 
-        def greet_and_cut(peer: Peer, message: m.Message) -> None:
-            node._answer(peer, message)
-            peer.cut()
-
-        node.script(m.Hello, *[greet_and_cut] * 1000)
-        node.cut_all()
-        await anyio.sleep(60)
-        assert 25 <= len(node.dialled) <= 40
+    node.script(m.Hello, *[greet_and_cut] * 1000)
+    node.cut_all()
+    await anyio.sleep(60)
+    assert 25 <= len(node.dialled) <= 40
 
 
 @both_backends
@@ -87,105 +84,97 @@ async def test_another_node_takes_over_when_the_first_is_gone() -> None:
             assert two.got(m.ListTopics)
 
 
-@both_backends
-async def test_permanent_rejection_stops_reconnecting() -> None:
-    async with node_and_client() as (node, db):
-        async with db.consume("orders", group="g") as events:
-            node.script(m.Hello, *[fails_with(AuthError("token revoked"))] * 9)
-            node.cut_all()
-            for attempt in (anext(events), db.ping(), db.ping()):
-                with pytest.raises(AuthError, match="token revoked"):
-                    await attempt
-        assert len(node.dialled) == 2
+@on_fake_node
+async def test_permanent_rejection_stops_reconnecting(node, db) -> None:
+    async with db.consume("orders", group="g") as events:
+        node.script(m.Hello, *[fails_with(AuthError("token revoked"))] * 9)
+        node.cut_all()
+        for attempt in (anext(events), db.ping(), db.ping()):
+            with pytest.raises(AuthError, match="token revoked"):
+                await attempt
+    assert len(node.dialled) == 2
 
 
-@both_backends
-async def test_subscription_resumes_after_a_reconnect() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish_many("orders", [Event(payload=b"")] * 4)
-        async with db.consume("orders", group="g") as events:
-            await (await anext(events)).ack()
-            node.cut_all()
-            again = [await anext(events) for _ in range(3)]
-            assert [ev.position for ev in again] == [1, 2, 3]
-            for ev in again:
-                await ev.ack()
-        assert settled(node) == {0, 1, 2, 3}
-
-
-@both_backends
-async def test_buffered_events_are_not_duplicated_by_a_reconnect() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish_many("orders", [Event(payload=b"")] * 4)
-        async with db.consume("orders", group="g") as events:
-            await anyio.wait_all_tasks_blocked()
-            node.cut_all()
-            await anyio.wait_all_tasks_blocked()
-            seen = [await anext(events) for _ in range(4)]
-            assert [(ev.position, ev.attempt) for ev in seen] == [(i, 2) for i in range(4)]
-
-
-@both_backends
-async def test_ack_works_after_a_reconnect() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"")
-        async with db.consume("orders", group="g") as events:
-            ev = await anext(events)
-            node.cut_all()
+@on_fake_node
+async def test_subscription_resumes_after_a_reconnect(node, db) -> None:
+    await db.publish_many("orders", [Event(payload=b"")] * 4)
+    async with db.consume("orders", group="g") as events:
+        await (await anext(events)).ack()
+        node.cut_all()
+        again = [await anext(events) for _ in range(3)]
+        assert [ev.position for ev in again] == [1, 2, 3]
+        for ev in again:
             await ev.ack()
-            assert settled(node) == {0}
+    assert settled(node) == {0, 1, 2, 3}
 
 
-@both_backends
-async def test_interrupted_ack_is_retried() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"")
-        async with db.consume("orders", group="g") as events:
-            ev = await anext(events)
-            node.script(m.Ack, cuts)
+@on_fake_node
+async def test_buffered_events_are_not_duplicated_by_a_reconnect(node, db) -> None:
+    await db.publish_many("orders", [Event(payload=b"")] * 4)
+    async with db.consume("orders", group="g") as events:
+        await anyio.wait_all_tasks_blocked()
+        node.cut_all()
+        await anyio.wait_all_tasks_blocked()
+        seen = [await anext(events) for _ in range(4)]
+        assert [(ev.position, ev.attempt) for ev in seen] == [(i, 2) for i in range(4)]
+
+
+@on_fake_node
+async def test_ack_works_after_a_reconnect(node, db) -> None:
+    await db.publish("orders", b"")
+    async with db.consume("orders", group="g") as events:
+        ev = await anext(events)
+        node.cut_all()
+        await ev.ack()
+        assert settled(node) == {0}
+
+
+@on_fake_node
+async def test_interrupted_ack_is_retried(node, db) -> None:
+    await db.publish("orders", b"")
+    async with db.consume("orders", group="g") as events:
+        ev = await anext(events)
+        node.script(m.Ack, cuts)
+        await ev.ack()
+        assert settled(node) == {0}
+
+
+@on_fake_node
+async def test_reconnect_loses_the_lease(node, db) -> None:
+    await db.publish("orders", b"")
+    async with db.consume("orders", group="g") as events:
+        ev = await anext(events)
+        node.cut_all()
+        await db.ping()
+        for attempt in (ev.extend(5), ev.nack()):
+            with pytest.raises(LeaseLost, match="this event has closed"):
+                await attempt
+        assert not node.got(m.Nack)
+
+
+@on_fake_node
+async def test_interrupted_nack_raises_lease_lost(node, db) -> None:
+    await db.publish("orders", b"")
+    async with db.consume("orders", group="g") as events:
+        ev = await anext(events)
+        node.script(m.Nack, cuts)
+        with pytest.raises(LeaseLost):
+            await ev.nack()
+
+
+@on_fake_node
+async def test_held_events_use_credits_after_a_reconnect(node, db) -> None:
+    await db.publish_many("orders", [Event(payload=b"")] * 9)
+    async with db.consume("orders", group="g", credits=5) as events:
+        held = [await anext(events) for _ in range(3)]
+        node.cut_all()
+        await db.ping()
+        await anyio.sleep(1)
+        assert [subscribe.credits for subscribe in node.got(m.Subscribe)] == [5, 2]
+        for ev in held:
             await ev.ack()
-            assert settled(node) == {0}
-
-
-@both_backends
-async def test_reconnect_loses_the_lease() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"")
-        async with db.consume("orders", group="g") as events:
-            ev = await anext(events)
-            node.cut_all()
-            await db.ping()
-            for attempt in (ev.extend(5), ev.nack()):
-                with pytest.raises(LeaseLost, match="this event has closed"):
-                    await attempt
-            assert not node.got(m.Nack)
-
-
-@both_backends
-async def test_interrupted_nack_raises_lease_lost() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"")
-        async with db.consume("orders", group="g") as events:
-            ev = await anext(events)
-            node.script(m.Nack, cuts)
-            with pytest.raises(LeaseLost):
-                await ev.nack()
-
-
-@both_backends
-async def test_held_events_use_credits_after_a_reconnect() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish_many("orders", [Event(payload=b"")] * 9)
-        async with db.consume("orders", group="g", credits=5) as events:
-            held = [await anext(events) for _ in range(3)]
-            node.cut_all()
-            await db.ping()
-            await anyio.sleep(1)
-            assert [subscribe.credits for subscribe in node.got(m.Subscribe)] == [5, 2]
-            for ev in held:
-                await ev.ack()
-            await anyio.wait_all_tasks_blocked()
-            assert sum(credit.credits for credit in node.got(m.Credit)) <= 3
+        await anyio.wait_all_tasks_blocked()
+        assert sum(credit.credits for credit in node.got(m.Credit)) <= 3
 
 
 @both_backends
@@ -198,108 +187,97 @@ async def test_topic_deleted_during_a_reconnect_ends_iteration() -> None:
                 await anext(events)
 
 
-@both_backends
-async def test_closing_by_the_node_leads_to_a_new_connection() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Ping, lambda peer, _: peer.send(m.Closing("restart")))
-        await db.ping()
-        assert len(node.got(m.Hello)) == 2
+@on_fake_node
+async def test_closing_by_the_node_leads_to_a_new_connection(node, db) -> None:
+    node.script(m.Ping, lambda peer, _: peer.send(m.Closing("restart")))
+    await db.ping()
+    assert len(node.got(m.Hello)) == 2
 
 
-@both_backends
-async def test_garbage_ends_the_connection_and_not_the_client() -> None:
-    async with node_and_client() as (node, db):
-        node.peers[0].send_bytes(b"\xff" * 100)
-        await anyio.wait_all_tasks_blocked()
-        await db.ping()
-        assert len(node.got(m.Hello)) == 2
+@on_fake_node
+async def test_garbage_ends_the_connection_and_not_the_client(node, db) -> None:
+    node.peers[0].send_bytes(b"\xff" * 100)
+    await anyio.wait_all_tasks_blocked()
+    await db.ping()
+    assert len(node.got(m.Hello)) == 2
 
 
-@both_backends
-async def test_proxy_error_page_does_not_stop_reconnecting() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Hello, *[lambda peer, _: peer.send_bytes(b"HTTP/1.1 502 Bad Gateway")] * 3)
-        node.cut_all()
-        assert await db.ping() >= 0
+@on_fake_node
+async def test_proxy_error_page_does_not_stop_reconnecting(node, db) -> None:
+    node.script(m.Hello, *[lambda peer, _: peer.send_bytes(b"HTTP/1.1 502 Bad Gateway")] * 3)
+    node.cut_all()
+    assert await db.ping() >= 0
 
 
-@both_backends
-async def test_an_idle_connection_is_kept_alive() -> None:
-    async with node_and_client() as (node, _):
-        await anyio.sleep(5 * QUIET_S + 1)
-        assert len(node.got(m.Ping)) == 5
-        assert len(node.got(m.Hello)) == 1
+@on_fake_node
+async def test_an_idle_connection_is_kept_alive(node) -> None:
+    await anyio.sleep(5 * QUIET_S + 1)
+    assert len(node.got(m.Ping)) == 5
+    assert len(node.got(m.Hello)) == 1
 
 
-@both_backends
-async def test_a_busy_connection_is_not_pinged() -> None:
-    async with node_and_client() as (node, db):
-        for _ in range(30):
-            await anyio.sleep(1)
-            await db.topics()
-        assert not node.got(m.Ping)
+@on_fake_node
+async def test_a_busy_connection_is_not_pinged(node, db) -> None:
+    for _ in range(30):
+        await anyio.sleep(1)
+        await db.topics()
+    assert not node.got(m.Ping)
 
 
-@both_backends
-async def test_receive_only_client_sends_pings() -> None:
+@on_fake_node
+async def test_receive_only_client_sends_pings(node) -> None:
     """Otherwise the node would time the client out."""
-    async with node_and_client() as (node, _):
-        heard = len(node.received)
-        for _ in range(25):
-            await anyio.sleep(1)
-            node.peers[0].send(one_delivery())
-        assert [type(message) for message in node.received[heard:]] == [m.Ping, m.Ping]
+    heard = len(node.received)
+    for _ in range(25):
+        await anyio.sleep(1)
+        node.peers[0].send(one_delivery())
+    assert [type(message) for message in node.received[heard:]] == [m.Ping, m.Ping]
 
 
-@both_backends
-async def test_unresponsive_connection_is_replaced() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Ping, stays_silent)
-        await anyio.sleep(DEAD_S + 1)
-        assert len(node.got(m.Hello)) == 2
+@on_fake_node
+async def test_unresponsive_connection_is_replaced(node, db) -> None:
+    node.script(m.Ping, stays_silent)
+    await anyio.sleep(DEAD_S + 1)
+    assert len(node.got(m.Hello)) == 2
+    await db.ping()
+
+
+@on_fake_node
+async def test_a_program_that_blocks_the_event_loop_keeps_its_connection(node, db) -> None:
+    for _ in range(10):
+        block(2 * DEAD_S)
         await db.ping()
+        await anyio.sleep(1)
+    assert len(node.got(m.Hello)) == 1
 
 
-@both_backends
-async def test_a_program_that_blocks_the_event_loop_keeps_its_connection() -> None:
-    async with node_and_client() as (node, db):
-        for _ in range(10):
-            block(2 * DEAD_S)
-            await db.ping()
-            await anyio.sleep(1)
-        assert len(node.got(m.Hello)) == 1
+@on_fake_node
+async def test_a_ping_of_the_node_is_answered(node) -> None:
+    node.peers[0].send(m.Ping(9))
+    await anyio.wait_all_tasks_blocked()
+    assert node.got(m.Pong) == [m.Pong(9, node.now_ms)]
 
 
-@both_backends
-async def test_a_ping_of_the_node_is_answered() -> None:
-    async with node_and_client() as (node, _):
-        node.peers[0].send(m.Ping(9))
-        await anyio.wait_all_tasks_blocked()
-        assert node.got(m.Pong) == [m.Pong(9, node.now_ms)]
-
-
-@both_backends
-async def test_a_cancelled_request_leaves_the_connection_usable() -> None:
-    async with node_and_client() as (node, db):
-        held: list[tuple[Peer, m.Message]] = []
-        node.script(m.Ping, lambda peer, ping: held.append((peer, ping)))
-        with anyio.move_on_after(1):
-            await db.ping()
-        [(peer, ping)] = held
-        node.handle(peer, ping)  # A late response to the cancelled request.
+@on_fake_node
+async def test_a_cancelled_request_leaves_the_connection_usable(node, db) -> None:
+    held: list[tuple[Peer, m.Message]] = []
+    node.script(m.Ping, lambda peer, ping: held.append((peer, ping)))
+    with anyio.move_on_after(1):
         await db.ping()
-        assert len(node.got(m.Hello)) == 1
+    [(peer, ping)] = held
+    node.handle(peer, ping)  # A late response to the cancelled request.
+    await db.ping()
+    assert len(node.got(m.Hello)) == 1
 
 
-@both_backends
-async def test_a_cancelled_consumer_still_unsubscribes() -> None:
-    async with node_and_client() as (node, db):
-        with anyio.move_on_after(1):
-            async with db.consume("orders", group="g") as events:
-                await anext(events)
-        await anyio.wait_all_tasks_blocked()
-        assert len(node.got(m.Unsubscribe)) == 1
-        assert not node.members
+@on_fake_node
+async def test_a_cancelled_consumer_still_unsubscribes(node, db) -> None:
+    with anyio.move_on_after(1):
+        async with db.consume("orders", group="g") as events:
+            await anext(events)
+    await anyio.wait_all_tasks_blocked()
+    assert len(node.got(m.Unsubscribe)) == 1
+    assert not node.members
 
 
 @both_backends
@@ -312,13 +290,12 @@ async def test_a_cancelled_client_closes_its_connection() -> None:
         assert not node.peers
 
 
-@both_backends
-async def test_a_cancelled_publish_may_be_repeated_by_its_id() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Publish, lambda _, message: store_only(node, message))
-        with anyio.move_on_after(1):
-            await db.publish("orders", b"x", message_id="a")
-        assert (await db.publish("orders", b"x", message_id="a")).duplicate
+@on_fake_node
+async def test_a_cancelled_publish_may_be_repeated_by_its_id(node, db) -> None:
+    node.script(m.Publish, lambda _, message: store_only(node, message))
+    with anyio.move_on_after(1):
+        await db.publish("orders", b"x", message_id="a")
+    assert (await db.publish("orders", b"x", message_id="a")).duplicate
 
 
 def store_only(node: FakeNode, message: m.Message) -> None:
@@ -327,22 +304,20 @@ def store_only(node: FakeNode, message: m.Message) -> None:
     node._publish(message)
 
 
-@both_backends
-async def test_leaving_during_an_outage_does_not_hang() -> None:
-    async with node_and_client() as (node, db):
-        async with db.consume("orders", group="g"):
-            node.down = True
-            node.cut_all()
-            await anyio.sleep(3)
-            started_s = anyio.current_time()
-        assert anyio.current_time() - started_s <= 2
-
-
-@both_backends
-async def test_connection_error_states_its_cause() -> None:
-    async with node_and_client() as (node, db):
+@on_fake_node
+async def test_leaving_during_an_outage_does_not_hang(node, db) -> None:
+    async with db.consume("orders", group="g"):
         node.down = True
-        node.peers[0].send(m.Closing("maintenance"))
-        await anyio.wait_all_tasks_blocked()
-        with pytest.raises(ConnectionLost, match="connection refused"):
-            await db.ping()
+        node.cut_all()
+        await anyio.sleep(3)
+        started_s = anyio.current_time()
+    assert anyio.current_time() - started_s <= 2
+
+
+@on_fake_node
+async def test_connection_error_states_its_cause(node, db) -> None:
+    node.down = True
+    node.peers[0].send(m.Closing("maintenance"))
+    await anyio.wait_all_tasks_blocked()
+    with pytest.raises(ConnectionLost, match="connection refused"):
+        await db.ping()

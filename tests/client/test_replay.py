@@ -17,7 +17,15 @@ from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, NotFound, Overloaded, ProtocolError
 from chronosdb.wire.messages.replay import NO_CUT
-from tests.client.fake_node import FakeNode, Peer, Script, cuts, fails_with, node_and_client
+from tests.client.fake_node import (
+    FakeNode,
+    Peer,
+    Script,
+    cuts,
+    fails_with,
+    node_and_client,
+    on_fake_node,
+)
 from tests.client.virtual_time import both_backends
 
 CUT = 100
@@ -57,41 +65,38 @@ async def asked(node: FakeNode, kind: type[m.Message], count: int) -> list[m.Mes
     return list(found)
 
 
-@both_backends
-async def test_stream_resumes_after_a_retryable_error() -> None:
+@on_fake_node
+async def test_stream_resumes_after_a_retryable_error(node, db) -> None:
     """The resumed stream keeps its original end point."""
-    async with node_and_client() as (node, db):
-        node.script(
-            m.Replay,
-            opens(frame([3, 4]), ends(Overloaded("the partition moves"))),
-            opens(frame([5]), ends()),
-        )
-        assert [e.offset async for e in db.replay("orders", start=3)] == [3, 4, 5]
-        first, second = node.got(m.Replay)
-        assert (first.start, first.place, first.follow) == (3, None, False)
-        assert second.place == m.ReplayPlace(CUT, 5, 0)
-        assert second.stream != first.stream
+    node.script(
+        m.Replay,
+        opens(frame([3, 4]), ends(Overloaded("the partition moves"))),
+        opens(frame([5]), ends()),
+    )
+    assert [e.offset async for e in db.replay("orders", start=3)] == [3, 4, 5]
+    first, second = node.got(m.Replay)
+    assert (first.start, first.place, first.follow) == (3, None, False)
+    assert second.place == m.ReplayPlace(CUT, 5, 0)
+    assert second.stream != first.stream
 
 
-@both_backends
-async def test_a_lost_connection_is_noticed_when_the_buffer_is_empty() -> None:
+@on_fake_node
+async def test_a_lost_connection_is_noticed_when_the_buffer_is_empty(node, db) -> None:
     """Buffered events are returned first, then the rest is requested on a new connection."""
-    async with node_and_client() as (node, db):
-        node.script(m.Replay, opens(frame([0, 1])), opens(frame([2]), ends()))
-        replay = db.replay("orders")
-        found = [(await anext(replay)).offset]
-        node.cut_all()
-        found += [e.offset async for e in replay]
-        assert found == [0, 1, 2]
-        assert [message.place for message in node.got(m.Replay)] == [None, m.ReplayPlace(CUT, 2, 0)]
+    node.script(m.Replay, opens(frame([0, 1])), opens(frame([2]), ends()))
+    replay = db.replay("orders")
+    found = [(await anext(replay)).offset]
+    node.cut_all()
+    found += [e.offset async for e in replay]
+    assert found == [0, 1, 2]
+    assert [message.place for message in node.got(m.Replay)] == [None, m.ReplayPlace(CUT, 2, 0)]
 
 
-@both_backends
-async def test_failed_open_is_retried() -> None:
-    async with node_and_client() as (node, db):
-        refuses = fails_with(Overloaded("later"))
-        node.script(m.Replay, refuses, cuts, opens(frame([0]), ends()))
-        assert [e.offset async for e in db.replay("orders")] == [0]
+@on_fake_node
+async def test_failed_open_is_retried(node, db) -> None:
+    refuses = fails_with(Overloaded("later"))
+    node.script(m.Replay, refuses, cuts, opens(frame([0]), ends()))
+    assert [e.offset async for e in db.replay("orders")] == [0]
 
 
 @both_backends
@@ -108,16 +113,15 @@ async def test_disconnect_while_opening_causes_no_duplicates() -> None:
         assert events == [(0, 0), (1, 1), (0, 2), (0, 3)]
 
 
-@both_backends
-async def test_stream_error_is_raised_after_buffered_events() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Replay, opens(frame([0, 1]), ends(NotFound("deleted"))))
-        replay = db.replay("orders")
-        found = [await anext(replay), *replay.take(10)]
-        assert [event.offset for event in found] == [0, 1]
-        with pytest.raises(NotFound, match="deleted"):
-            await anext(replay)
-        assert [event async for event in replay] == []
+@on_fake_node
+async def test_stream_error_is_raised_after_buffered_events(node, db) -> None:
+    node.script(m.Replay, opens(frame([0, 1]), ends(NotFound("deleted"))))
+    replay = db.replay("orders")
+    found = [await anext(replay), *replay.take(10)]
+    assert [event.offset for event in found] == [0, 1]
+    with pytest.raises(NotFound, match="deleted"):
+        await anext(replay)
+    assert [event async for event in replay] == []
 
 
 @both_backends
@@ -141,31 +145,27 @@ async def test_consumed_credit_is_returned_in_batches() -> None:
             assert len(given) <= 2
 
 
-@both_backends
-async def test_abandoned_or_closed_replay_ends_its_stream() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Replay, *[opens(frame([0, 1]))] * 3)
-        async for _ in db.replay("orders"):
-            break
-        async with aclosing(db.replay("orders")) as replay:
-            await anext(replay)
-        opened = [message.stream for message in node.got(m.Replay)]
-        ended = await asked(node, m.ReplayEnd, 2)
-        assert [message.stream for message in ended if isinstance(message, m.ReplayEnd)] == opened
+@on_fake_node
+async def test_abandoned_or_closed_replay_ends_its_stream(node, db) -> None:
+    node.script(m.Replay, *[opens(frame([0, 1]))] * 3)
+    async for _ in db.replay("orders"):
+        break
+    async with aclosing(db.replay("orders")) as replay:
+        await anext(replay)
+    opened = [message.stream for message in node.got(m.Replay)]
+    ended = await asked(node, m.ReplayEnd, 2)
+    assert [message.stream for message in ended if isinstance(message, m.ReplayEnd)] == opened
 
 
-@both_backends
-async def test_follow_continues_from_the_initial_end_point() -> None:
-    async with node_and_client() as (node, db):
-        node.script(
-            m.Replay, opens(frame([0]), ends()), opens(frame([1]), frame([2]), until=NO_CUT)
-        )
-        replay = db.replay("orders", follow=True)
-        events = [await anext(replay) for _ in range(3)]
-        assert [event.offset for event in events] == [0, 1, 2]
-        past, coming = node.got(m.Replay)
-        assert (past.follow, coming.follow) == (False, True)
-        assert coming.place == m.ReplayPlace(CUT, 1, 0)
+@on_fake_node
+async def test_follow_continues_from_the_initial_end_point(node, db) -> None:
+    node.script(m.Replay, opens(frame([0]), ends()), opens(frame([1]), frame([2]), until=NO_CUT))
+    replay = db.replay("orders", follow=True)
+    events = [await anext(replay) for _ in range(3)]
+    assert [event.offset for event in events] == [0, 1, 2]
+    past, coming = node.got(m.Replay)
+    assert (past.follow, coming.follow) == (False, True)
+    assert coming.place == m.ReplayPlace(CUT, 1, 0)
 
 
 @pytest.mark.parametrize(

@@ -24,6 +24,7 @@ from tests.client.fake_node import (
     cuts,
     fails_with,
     node_and_client,
+    on_fake_node,
     running_node,
     stays_silent,
 )
@@ -42,45 +43,41 @@ async def test_topics_are_created_listed_and_shown() -> None:
         assert await db.topic("b") == created
 
 
-@both_backends
-async def test_creating_a_topic_again_is_fine_unless_it_differs() -> None:
-    async with node_and_client() as (_, db):
-        await db.create_topic("orders")
-        with pytest.raises(Conflict):
-            await db.create_topic("orders", partitions=2)
+@on_fake_node
+async def test_creating_a_topic_again_is_fine_unless_it_differs(db) -> None:
+    await db.create_topic("orders")
+    with pytest.raises(Conflict):
+        await db.create_topic("orders", partitions=2)
 
 
-@both_backends
-async def test_an_unknown_topic_is_not_found() -> None:
-    async with node_and_client() as (_, db):
-        for attempt in (db.topic("none"), db.publish("none", b""), db.get("none", "id")):
-            with pytest.raises(NotFound, match="no topic none"):
-                await attempt
+@on_fake_node
+async def test_an_unknown_topic_is_not_found(db) -> None:
+    for attempt in (db.topic("none"), db.publish("none", b""), db.get("none", "id")):
+        with pytest.raises(NotFound, match="no topic none"):
+            await attempt
 
 
-@both_backends
-async def test_retried_delete_succeeds_if_the_first_response_was_lost() -> None:
+@on_fake_node
+async def test_retried_delete_succeeds_if_the_first_response_was_lost(node, db) -> None:
     """The retry gets NotFound, which is suppressed. A separate call raises it."""
-    async with node_and_client() as (node, db):
-        for kind, delete in (
-            (m.DeleteTopic, partial(db.delete_topic, "orders")),
-            (m.DeleteGroup, partial(db.delete_group, "orders", "g")),
-            (m.DeleteSchedule, partial(db.schedules.delete, "daily")),
-        ):
-            node.script(kind, cuts, *[fails_with(NotFound("there is none"))] * 2)
-            await delete()
-            with pytest.raises(NotFound, match="there is none"):
-                await delete()
-
-
-@both_backends
-async def test_delete_raises_not_found_after_an_overloaded_attempt() -> None:
-    """A rejected attempt deleted nothing, so a mistyped name must be reported."""
-    async with node_and_client() as (node, db):
-        busy, none = fails_with(Overloaded("busy")), fails_with(NotFound("there is none"))
-        node.script(m.DeleteTopic, busy, none)
+    for kind, delete in (
+        (m.DeleteTopic, partial(db.delete_topic, "orders")),
+        (m.DeleteGroup, partial(db.delete_group, "orders", "g")),
+        (m.DeleteSchedule, partial(db.schedules.delete, "daily")),
+    ):
+        node.script(kind, cuts, *[fails_with(NotFound("there is none"))] * 2)
+        await delete()
         with pytest.raises(NotFound, match="there is none"):
-            await db.delete_topic("order")
+            await delete()
+
+
+@on_fake_node
+async def test_delete_raises_not_found_after_an_overloaded_attempt(node, db) -> None:
+    """A rejected attempt deleted nothing, so a mistyped name must be reported."""
+    busy, none = fails_with(Overloaded("busy")), fails_with(NotFound("there is none"))
+    node.script(m.DeleteTopic, busy, none)
+    with pytest.raises(NotFound, match="there is none"):
+        await db.delete_topic("order")
 
 
 @both_backends
@@ -100,32 +97,30 @@ async def test_bad_topic_arguments_are_refused_before_anything_is_sent() -> None
         assert node.received == node.got(m.Hello)
 
 
-@both_backends
-async def test_ping_returns_the_round_trip_time() -> None:
-    async with node_and_client() as (_, db):
-        assert await db.ping() == pytest.approx(0, abs=1)
+@on_fake_node
+async def test_ping_returns_the_round_trip_time(db) -> None:
+    assert await db.ping() == pytest.approx(0, abs=1)
 
 
-@both_backends
-async def test_get_returns_the_event_and_its_state() -> None:
-    async with node_and_client() as (node, db):
-        await db.publish("orders", b"p", message_id="a", meta={"k": "v"}, at=WALL_MS + 5)
-        pending = await db.get("orders", "a")
-        assert pending == StoredEvent(
-            state="pending",
-            message_id="a",
-            payload=b"p",
-            meta={"k": "v"},
-            key=None,
-            schedule_ts=WALL_MS + 5,
-            published_ts=WALL_MS,
-            partition=0,
-            offset=0,
-        )
-        node.advance(5)
-        fired = await db.get("orders", "a")
-        assert fired is not None
-        assert fired.state == "fired"
+@on_fake_node
+async def test_get_returns_the_event_and_its_state(node, db) -> None:
+    await db.publish("orders", b"p", message_id="a", meta={"k": "v"}, at=WALL_MS + 5)
+    pending = await db.get("orders", "a")
+    assert pending == StoredEvent(
+        state="pending",
+        message_id="a",
+        payload=b"p",
+        meta={"k": "v"},
+        key=None,
+        schedule_ts=WALL_MS + 5,
+        published_ts=WALL_MS,
+        partition=0,
+        offset=0,
+    )
+    node.advance(5)
+    fired = await db.get("orders", "a")
+    assert fired is not None
+    assert fired.state == "fired"
 
 
 @both_backends
@@ -162,68 +157,62 @@ async def test_get_ignores_other_keys_in_other_partitions() -> None:
         assert len(node.got(m.Get)) == 8
 
 
-@both_backends
-async def test_many_requests_are_in_flight_at_once_and_answered_in_any_order() -> None:
-    async with node_and_client() as (node, db):
-        asked: list[m.Message] = []
+@on_fake_node
+async def test_many_requests_are_in_flight_at_once_and_answered_in_any_order(node, db) -> None:
+    asked: list[m.Message] = []
 
-        def answer_backwards(peer: Peer, message: m.Message) -> None:
-            asked.append(message)
-            if len(asked) == 3:
-                for ask in reversed(asked):
-                    assert isinstance(ask, m.DescribeTopic)
-                    info = m.TopicInfo(ask.name, 1, {}, [""], 0)
-                    peer.send(m.TopicReply(ask.request, info))
+    def answer_backwards(peer: Peer, message: m.Message) -> None:
+        asked.append(message)
+        if len(asked) == 3:
+            for ask in reversed(asked):
+                assert isinstance(ask, m.DescribeTopic)
+                info = m.TopicInfo(ask.name, 1, {}, [""], 0)
+                peer.send(m.TopicReply(ask.request, info))
 
-        node.script(m.DescribeTopic, *[answer_backwards] * 3)
-        names: list[str] = []
+    node.script(m.DescribeTopic, *[answer_backwards] * 3)
+    names: list[str] = []
 
-        async def ask(name: str) -> None:
-            names.append((await db.topic(name)).name)
-            assert names[-1] == name
+    async def ask(name: str) -> None:
+        names.append((await db.topic(name)).name)
+        assert names[-1] == name
 
-        async with anyio.create_task_group() as tasks:
-            for name in "abc":
-                tasks.start_soon(ask, name)
-        assert sorted(names) == ["a", "b", "c"]
-
-
-@both_backends
-async def test_an_answer_of_the_wrong_type_is_a_protocol_error() -> None:
-    async with node_and_client() as (node, db):
-
-        def confuse(peer: Peer, message: m.Message) -> None:
-            assert isinstance(message, m.Ping)
-            peer.send(m.Done(message.request))
-
-        node.script(m.Ping, confuse)
-        with pytest.raises(ProtocolError, match="Done instead of Pong"):
-            await db.ping()
+    async with anyio.create_task_group() as tasks:
+        for name in "abc":
+            tasks.start_soon(ask, name)
+    assert sorted(names) == ["a", "b", "c"]
 
 
-@both_backends
-async def test_unsolicited_response_closes_the_connection() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Ping, lambda peer, _: peer.send(m.Done(77)))
-        with pytest.raises(ProtocolError, match="request 77"):
-            await db.ping()
+@on_fake_node
+async def test_an_answer_of_the_wrong_type_is_a_protocol_error(node, db) -> None:
+    def confuse(peer: Peer, message: m.Message) -> None:
+        assert isinstance(message, m.Ping)
+        peer.send(m.Done(message.request))
+
+    node.script(m.Ping, confuse)
+    with pytest.raises(ProtocolError, match="Done instead of Pong"):
         await db.ping()
-        assert len(node.got(m.Hello)) == 2
 
 
-@both_backends
-async def test_unknown_error_code_is_raised_with_its_details() -> None:
-    async with node_and_client() as (node, db):
+@on_fake_node
+async def test_unsolicited_response_closes_the_connection(node, db) -> None:
+    node.script(m.Ping, lambda peer, _: peer.send(m.Done(77)))
+    with pytest.raises(ProtocolError, match="request 77"):
+        await db.ping()
+    await db.ping()
+    assert len(node.got(m.Hello)) == 2
 
-        def refuse(peer: Peer, message: m.Message) -> None:
-            assert isinstance(message, m.Ping)
-            details = {"since": 2031}
-            peer.send(m.Failed(message.request, "brand_new", "never seen", False, details))
 
-        node.script(m.Ping, refuse)
-        with pytest.raises(ChronosError, match="never seen") as caught:
-            await db.ping()
-        assert caught.value.details == {"since": 2031}
+@on_fake_node
+async def test_unknown_error_code_is_raised_with_its_details(node, db) -> None:
+    def refuse(peer: Peer, message: m.Message) -> None:
+        assert isinstance(message, m.Ping)
+        details = {"since": 2031}
+        peer.send(m.Failed(message.request, "brand_new", "never seen", False, details))
+
+    node.script(m.Ping, refuse)
+    with pytest.raises(ChronosError, match="never seen") as caught:
+        await db.ping()
+    assert caught.value.details == {"since": 2031}
 
 
 @both_backends
@@ -238,14 +227,13 @@ async def test_oversized_request_is_rejected_by_the_client() -> None:
             await db.publish("orders", bytes(100 * 1024))
 
 
-@both_backends
-async def test_requests_in_flight_are_bounded() -> None:
-    async with node_and_client() as (node, db):
-        node.script(m.Ping, *[stays_silent] * 20)
-        with patch("chronosdb.client.network.connection.MAX_IN_FLIGHT", 20):
-            connection = await db._cluster.node("")
-            for _ in range(20):
-                connection.send_request(m.Ping)
-            with pytest.raises(Overloaded, match=r"in flight \(limit 20\)"):
-                await db.ping()
-        assert len(node.got(m.Ping)) == 20
+@on_fake_node
+async def test_requests_in_flight_are_bounded(node, db) -> None:
+    node.script(m.Ping, *[stays_silent] * 20)
+    with patch("chronosdb.client.network.connection.MAX_IN_FLIGHT", 20):
+        connection = await db._cluster.node("")
+        for _ in range(20):
+            connection.send_request(m.Ping)
+        with pytest.raises(Overloaded, match=r"in flight \(limit 20\)"):
+            await db.ping()
+    assert len(node.got(m.Ping)) == 20

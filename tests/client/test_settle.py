@@ -27,6 +27,7 @@ from tests.client.fake_node import (
     Peer,
     fails_with,
     node_and_client,
+    on_fake_node,
     pairs,
     settled,
     stays_silent,
@@ -279,15 +280,14 @@ async def test_block_that_settles_explicitly_is_not_settled_again() -> None:
         assert len(node.got(m.Nack)) == len(node.got(m.Ack)) == 1
 
 
-@both_backends
-async def test_settling_after_leaving_raises_lease_lost() -> None:
-    async with node_and_client() as (_, db):
-        await db.publish("orders", b"")
-        async with db.consume("orders", group="g") as events:
-            ev = await anext(events)
-        for attempt in (ev.ack(), ev.nack(), ev.extend(1)):
-            with pytest.raises(LeaseLost, match="will be redelivered"):
-                await attempt
+@on_fake_node
+async def test_settling_after_leaving_raises_lease_lost(db) -> None:
+    await db.publish("orders", b"")
+    async with db.consume("orders", group="g") as events:
+        ev = await anext(events)
+    for attempt in (ev.ack(), ev.nack(), ev.extend(1)):
+        with pytest.raises(LeaseLost, match="will be redelivered"):
+            await attempt
 
 
 @both_backends

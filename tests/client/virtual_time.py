@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import selectors
 from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from functools import partial, wraps
 from inspect import Parameter, Signature, signature
 from typing import Any, cast
 
@@ -31,6 +31,24 @@ def both_backends(test: Test) -> Callable[..., None]:
     # pytest reads the test's parameters from the signature.
     run.__signature__ = Signature(parameters)  # type: ignore[attr-defined]
     return cast("Callable[..., None]", pytest.mark.parametrize("backend", list(_OPTIONS))(run))
+
+
+def both_backends_with(start, *names: str) -> Callable[[Test], Callable[..., None]]:
+    """Return a `both_backends` that passes a test those results of `start()` that it names."""
+
+    def decorate(test: Test) -> Callable[..., None]:
+        wanted = signature(test).parameters
+
+        @wraps(test)
+        async def started(**arguments: object) -> None:
+            async with start() as results:
+                named = zip(names, results, strict=True)
+                await test(**{name: one for name, one in named if name in wanted}, **arguments)
+
+        started.__signature__ = Signature([one for one in wanted.values() if one.name not in names])
+        return both_backends(started)
+
+    return decorate
 
 
 def block(seconds: float) -> None:

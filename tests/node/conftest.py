@@ -6,6 +6,22 @@ import pytest
 import trio
 
 from chronosdb.node.runtime.clock import Clock
+from tests.support.fixtures import fixture_of, parts_of
+from tests.support.in_cluster import cluster
+from tests.support.in_process import topic_broker
+
+#: A standalone node with the topic "t", and a raw client.
+topic_node = fixture_of(topic_broker)
+node, client = parts_of("topic_node", 2)
+#: A cluster of three, without topics.
+nodes = fixture_of(cluster)
+
+
+@pytest.fixture
+async def db(node):
+    """The public client, connected to `node`."""
+    async with node.library() as db:
+        yield db
 
 
 @pytest.fixture

@@ -16,20 +16,19 @@ from tests.raft.machine import Machine
 from tests.raft.test_state import copied
 
 
-def test_assignment_requires_the_current_generation():
-    m = Machine()
-    m.do(CreateTopic("t", 3))
-    m.do(PutGroup("t", "g", "ordered"))
-    assert m.do(PutAssignment("t", "g", 0, ("m", "n"), (1, -1, 0))).ok
-    group = m.state.view.groups["t", "g"]
-    assert (group.generation, group.owners) == (m.index, ("n", "", "m"))
-    assert m.do(PutAssignment("t", "g", 0, (), (-1, -1, -1))).status is Status.CONFLICT
-    assert m.do(PutAssignment("t", "g", group.generation, (), (-1, -1, -1))).ok
-    m.do(DeleteGroup("t", "g"))
-    m.do(PutGroup("t", "g", "ordered"))
-    assert m.state.view.groups["t", "g"].generation == 0
-    assert m.do(PutAssignment("t", "g", 0, ("m",), (0, 0, 0))).ok
-    assert m.state.view.groups["t", "g"].generation > group.generation
+def test_assignment_requires_the_current_generation(machine):
+    machine.do(CreateTopic("t", 3))
+    machine.do(PutGroup("t", "g", "ordered"))
+    assert machine.do(PutAssignment("t", "g", 0, ("m", "n"), (1, -1, 0))).ok
+    group = machine.state.view.groups["t", "g"]
+    assert (group.generation, group.owners) == (machine.index, ("n", "", "m"))
+    assert machine.do(PutAssignment("t", "g", 0, (), (-1, -1, -1))).status is Status.CONFLICT
+    assert machine.do(PutAssignment("t", "g", group.generation, (), (-1, -1, -1))).ok
+    machine.do(DeleteGroup("t", "g"))
+    machine.do(PutGroup("t", "g", "ordered"))
+    assert machine.state.view.groups["t", "g"].generation == 0
+    assert machine.do(PutAssignment("t", "g", 0, ("m",), (0, 0, 0))).ok
+    assert machine.state.view.groups["t", "g"].generation > group.generation
 
 
 def test_the_total_size_of_owner_names_is_limited(monkeypatch):
@@ -62,11 +61,10 @@ def test_the_total_size_of_owner_names_is_limited(monkeypatch):
         (("m" * 129,), (0, 0, 0)),
     ],
 )
-def test_invalid_assignments_are_rejected(members, owners):
-    m = Machine()
-    m.do(CreateTopic("t", 3))
-    m.do(PutGroup("t", "g", "ordered"))
-    m.do(PutGroup("t", "s", "shared"))
-    assert m.do(PutAssignment("t", "g", 0, members, owners)).status is Status.INVALID
-    assert m.do(PutAssignment("t", "s", 0, ("m",), (0, 0, 0))).status is Status.INVALID
-    assert m.do(PutAssignment("t", "x", 0, ("m",), (0, 0, 0))).status is Status.NOT_FOUND
+def test_invalid_assignments_are_rejected(machine, members, owners):
+    machine.do(CreateTopic("t", 3))
+    machine.do(PutGroup("t", "g", "ordered"))
+    machine.do(PutGroup("t", "s", "shared"))
+    assert machine.do(PutAssignment("t", "g", 0, members, owners)).status is Status.INVALID
+    assert machine.do(PutAssignment("t", "s", 0, ("m",), (0, 0, 0))).status is Status.INVALID
+    assert machine.do(PutAssignment("t", "x", 0, ("m",), (0, 0, 0))).status is Status.NOT_FOUND

@@ -13,7 +13,6 @@ from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, 
 from chronosdb.raft.disk.journal import Journal
 from chronosdb.raft.disk.record import Entry, encode_group, journal_image, scan
 from chronosdb.raft.errors import MetadataFailedError, StorageCorruptError
-from chronosdb.testing.memory_disk import MemoryDisk
 from tests.raft.fake_storage import MemoryStorage, PowerCutError
 
 
@@ -33,8 +32,7 @@ def _indices(storage: MemoryStorage) -> list[int]:
     return [e.idx for e in Journal.open(storage, "j").entries]
 
 
-def test_synced_entries_survive_a_power_cut_and_others_do_not():
-    storage = MemoryStorage()
+def test_synced_entries_survive_a_power_cut_and_others_do_not(storage):
     journal = _journal(storage)
     journal.append(_entry(4))
     assert _indices(storage.after_power_cut()) == [1, 2, 3]
@@ -61,8 +59,7 @@ def test_a_group_torn_at_any_byte_leaves_a_prefix():
         assert _indices(survivor.after_power_cut())[-1] == whole + 1
 
 
-def test_a_group_whose_first_page_was_lost_is_a_torn_tail():
-    storage = MemoryStorage()
+def test_a_group_whose_first_page_was_lost_is_a_torn_tail(storage):
     journal = _journal(storage)
     end = journal._end
     for index in (4, 5):
@@ -73,8 +70,7 @@ def test_a_group_whose_first_page_was_lost_is_a_torn_tail():
     assert _indices(storage) == [1, 2, 3]
 
 
-def test_corruption_before_a_later_sync_is_detected_at_every_byte():
-    storage = MemoryStorage()
+def test_corruption_before_a_later_sync_is_detected_at_every_byte(storage):
     journal = _journal(storage)
     end = journal._end
     journal.append(_entry(4))
@@ -119,9 +115,8 @@ def test_an_index_gap_is_corruption(index):
         scan(image + records[0], "j")
 
 
-def test_truncated_and_readded_entries_stay_durable():
+def test_truncated_and_readded_entries_stay_durable(storage):
     """PySyncObj truncates and re-adds committed entries; a crash must not lose them."""
-    storage = MemoryStorage()
     journal = _journal(storage, range(1, 8))
     size = len(storage.files["j"].durable)
     journal.truncate_from(2)
@@ -134,8 +129,7 @@ def test_truncated_and_readded_entries_stay_durable():
     assert len(storage.files["j"].durable) == size
 
 
-def test_restore_returns_entries_that_were_not_replaced():
-    storage = MemoryStorage()
+def test_restore_returns_entries_that_were_not_replaced(storage):
     journal = _journal(storage, range(1, 6))
     journal.truncate_from(1)
     journal.append(_entry(2))
@@ -147,8 +141,7 @@ def test_restore_returns_entries_that_were_not_replaced():
     assert journal.last_index == 3
 
 
-def test_a_conflicting_entry_replaces_all_that_follow_in_one_write():
-    storage = MemoryStorage()
+def test_a_conflicting_entry_replaces_all_that_follow_in_one_write(storage):
     journal = _journal(storage, range(1, 6))
     journal.truncate_from(2)
     journal.append(_entry(3, term=2))
@@ -158,8 +151,7 @@ def test_a_conflicting_entry_replaces_all_that_follow_in_one_write():
     assert [(e.idx, e.term) for e in reopened.entries] == [(1, 1), (2, 1), (3, 2)]
 
 
-def test_compaction_keeps_restorable_entries():
-    storage = MemoryStorage()
+def test_compaction_keeps_restorable_entries(storage):
     journal = _journal(storage, range(1, 8))
     journal.truncate_from(5)
     journal.drop_before(2)
@@ -177,8 +169,7 @@ def test_compaction_is_atomic():
         assert _indices(storage.after_power_cut()) == expected
 
 
-def test_align_keeps_entries_after_the_snapshot():
-    storage = MemoryStorage()
+def test_align_keeps_entries_after_the_snapshot(storage):
     journal = _journal(storage, range(1, 8))
     journal.align(_entry(3), _entry(4))
     assert _indices(storage.after_power_cut()) == [3, 4, 5, 6, 7]
@@ -189,8 +180,7 @@ def test_align_keeps_entries_after_the_snapshot():
     assert _indices(storage.after_power_cut()) == [20, 21]
 
 
-def test_a_snapshot_of_another_term_replaces_the_journal():
-    storage = MemoryStorage()
+def test_a_snapshot_of_another_term_replaces_the_journal(storage):
     journal = _journal(storage, range(1, 8))
     journal.align(_entry(3), _entry(4, term=2))
     assert [(e.idx, e.term) for e in Journal.open(storage, "j").entries] == [(3, 1), (4, 2)]
@@ -206,8 +196,7 @@ def test_a_failed_sync_rejects_further_writes():
             call()
 
 
-def test_close_writes_nothing():
-    storage = MemoryStorage()
+def test_close_writes_nothing(storage):
     journal = _journal(storage, range(1, 4))
     calls = storage.calls
     journal.append(_entry(4))
@@ -216,9 +205,8 @@ def test_close_writes_nothing():
     assert Journal.open(storage, "j").last_index == 3
 
 
-def test_open_rewrites_the_tail_after_an_fsync_error():
+def test_open_rewrites_the_tail_after_an_fsync_error(disk):
     """The kernel marks the unwritten pages clean, so another sync alone would skip them."""
-    disk = MemoryDisk()
     disk.mkdir("d")
     journal = Journal.create(disk, "d/j")
     journal.append(_entry(1))

@@ -21,97 +21,88 @@ from chronosdb.raft import (
     Status,
 )
 from chronosdb.raft.machine.nodes import Nodes
-from tests.raft.machine import Machine
 
 
-def test_an_admitted_node_gets_no_replicas_until_alive():
-    m = Machine()
-    assert m.do(AdmitNode("n1", "h:9001", "r1")).created
-    m.do(CreateTopic("early", 1))
-    assert m.state.view.topics["early"].replicas == ((),)
-    m.do(RegisterNode("n1", "h:9000", 1))
-    assert m.do(SetNodeState("n1", 1, "alive")).ok
-    m.do(CreateTopic("t", 1))
-    assert m.state.view.topics["t"].replicas == (("n1",),)
-    assert m.state.view.nodes["n1"] == NodeInfo("n1", "h:9000", 1, "h:9001", "r1")
+def test_an_admitted_node_gets_no_replicas_until_alive(machine):
+    assert machine.do(AdmitNode("n1", "h:9001", "r1")).created
+    machine.do(CreateTopic("early", 1))
+    assert machine.state.view.topics["early"].replicas == ((),)
+    machine.do(RegisterNode("n1", "h:9000", 1))
+    assert machine.do(SetNodeState("n1", 1, "alive")).ok
+    machine.do(CreateTopic("t", 1))
+    assert machine.state.view.topics["t"].replicas == (("n1",),)
+    assert machine.state.view.nodes["n1"] == NodeInfo("n1", "h:9000", 1, "h:9001", "r1")
 
 
 @pytest.mark.parametrize("state", ["fenced", "draining"])
-def test_a_fenced_or_draining_node_gets_no_new_replicas(state):
-    m = Machine()
+def test_a_fenced_or_draining_node_gets_no_new_replicas(machine, state):
     for node in ("n1", "n2"):
-        m.do(RegisterNode(node, "h:1", 1))
-    m.do(CreateTopic("old", 1, {"replication": 2}))
-    assert m.do(SetNodeState("n2", 1, state)).ok
-    m.do(CreateTopic("new", 1, {"replication": 2}))
-    topics = m.state.view.topics
+        machine.do(RegisterNode(node, "h:1", 1))
+    machine.do(CreateTopic("old", 1, {"replication": 2}))
+    assert machine.do(SetNodeState("n2", 1, state)).ok
+    machine.do(CreateTopic("new", 1, {"replication": 2}))
+    topics = machine.state.view.topics
     assert set(topics["old"].replicas[0]) == {"n1", "n2"}
     assert topics["new"].replicas == (("n1",),)
 
 
-def test_a_cluster_node_starts_fenced():
-    m = Machine()
-    assert m.do(RegisterIncarnation("n1", "h:1", 1)).created
-    states = [m.state.view.nodes["n1"].state]
-    m.do(SetNodeState("n1", 1, "alive"))
-    assert m.do(RegisterIncarnation("n1", "h:1", 2)).ok
-    states.append(m.state.view.nodes["n1"].state)
+def test_a_cluster_node_starts_fenced(machine):
+    assert machine.do(RegisterIncarnation("n1", "h:1", 1)).created
+    states = [machine.state.view.nodes["n1"].state]
+    machine.do(SetNodeState("n1", 1, "alive"))
+    assert machine.do(RegisterIncarnation("n1", "h:1", 2)).ok
+    states.append(machine.state.view.nodes["n1"].state)
     assert states == [NodeState.FENCED, NodeState.ALIVE]
-    assert m.do(RegisterIncarnation("n1", "", 3)).status is Status.INVALID
+    assert machine.do(RegisterIncarnation("n1", "", 3)).status is Status.INVALID
 
 
-def test_a_state_change_requires_the_current_incarnation():
-    m = Machine()
-    m.do(RegisterNode("n1", "h:1", 2))
-    assert m.do(SetNodeState("n1", 1, "fenced")).status is Status.CONFLICT
-    assert m.do(SetNodeState("n9", 1, "fenced")).status is Status.NOT_FOUND
-    assert m.do(SetNodeState("n1", 2, "left")).status is Status.INVALID
-    assert m.state.view.nodes["n1"].state is NodeState.ALIVE
+def test_a_state_change_requires_the_current_incarnation(machine):
+    machine.do(RegisterNode("n1", "h:1", 2))
+    assert machine.do(SetNodeState("n1", 1, "fenced")).status is Status.CONFLICT
+    assert machine.do(SetNodeState("n9", 1, "fenced")).status is Status.NOT_FOUND
+    assert machine.do(SetNodeState("n1", 2, "left")).status is Status.INVALID
+    assert machine.state.view.nodes["n1"].state is NodeState.ALIVE
 
 
-def test_a_directory_id_cannot_change():
-    m = Machine()
-    assert m.do(EnrollNode("n1", "h:1", "one")).ok
-    assert m.do(EnrollNode("n1", "h:2", "one")).ok
-    assert m.state.view.nodes["n1"].peer_address == "h:2"
-    result = m.do(EnrollNode("n1", "h:1", "two"))
+def test_a_directory_id_cannot_change(machine):
+    assert machine.do(EnrollNode("n1", "h:1", "one")).ok
+    assert machine.do(EnrollNode("n1", "h:2", "one")).ok
+    assert machine.state.view.nodes["n1"].peer_address == "h:2"
+    result = machine.do(EnrollNode("n1", "h:1", "two"))
     assert result.status is Status.CONFLICT
     assert "come back under another name" in result.detail
-    assert m.do(EnrollNode("n2", "h:1", "not an id")).status is Status.INVALID
+    assert machine.do(EnrollNode("n2", "h:1", "not an id")).status is Status.INVALID
 
 
-def test_a_removed_node_cannot_rejoin():
-    m = Machine()
-    m.do(RegisterNode("n1", "h:1", 1))
-    assert m.do(RemoveNode("n1")).ok
+def test_a_removed_node_cannot_rejoin(machine):
+    machine.do(RegisterNode("n1", "h:1", 1))
+    assert machine.do(RemoveNode("n1")).ok
     for command in (
         RegisterNode("n1", "h:1", 2),
         AdmitNode("n1", "h:1", ""),
         EnrollNode("n1", "h:1", "one"),
         SetNodeState("n1", 1, "alive"),
     ):
-        assert m.do(command).status is Status.CONFLICT
-    assert m.do(BumpEpochs("n1")).status is Status.NOT_FOUND
-    assert m.do(RemoveNode("n1")).ok
-    assert m.state.view.nodes["n1"].state is NodeState.LEFT
+        assert machine.do(command).status is Status.CONFLICT
+    assert machine.do(BumpEpochs("n1")).status is Status.NOT_FOUND
+    assert machine.do(RemoveNode("n1")).ok
+    assert machine.state.view.nodes["n1"].state is NodeState.LEFT
 
 
-def test_a_node_that_never_enrolled_can_be_removed():
-    m = Machine()
-    assert m.do(RemoveNode("n1")).created
-    assert m.do(EnrollNode("n1", "h:1", "one")).status is Status.CONFLICT
+def test_a_node_that_never_enrolled_can_be_removed(machine):
+    assert machine.do(RemoveNode("n1")).created
+    assert machine.do(EnrollNode("n1", "h:1", "one")).status is Status.CONFLICT
 
 
-def test_a_voter_or_replica_host_cannot_be_removed():
-    m = Machine()
-    m.do(RegisterNode("n1", "h:1", 1))
-    m.do(ChangeVoters(("n1", "n2"), 0))
-    m.do(CreateTopic("t", 1))
-    assert "is a voter" in m.do(RemoveNode("n1")).detail
-    m.do(ChangeVoters(("n2",), m.state.view.voters_base))
-    assert "holds partitions of topic 't'" in m.do(RemoveNode("n1")).detail
-    m.do(DeleteTopic("t"))
-    assert m.do(RemoveNode("n1")).ok
+def test_a_voter_or_replica_host_cannot_be_removed(machine):
+    machine.do(RegisterNode("n1", "h:1", 1))
+    machine.do(ChangeVoters(("n1", "n2"), 0))
+    machine.do(CreateTopic("t", 1))
+    assert "is a voter" in machine.do(RemoveNode("n1")).detail
+    machine.do(ChangeVoters(("n2",), machine.state.view.voters_base))
+    assert "holds partitions of topic 't'" in machine.do(RemoveNode("n1")).detail
+    machine.do(DeleteTopic("t"))
+    assert machine.do(RemoveNode("n1")).ok
 
 
 def test_nodes_load_from_current_and_old_snapshots():

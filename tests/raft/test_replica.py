@@ -55,8 +55,7 @@ def test_a_tick_is_requested_only_for_pending_work():
     assert wants == [False, True, False]
 
 
-def test_a_result_is_durable_when_it_arrives():
-    storage = MemoryStorage()
+def test_a_result_is_durable_when_it_arrives(storage):
     single = Single(storage)
     images: list[MemoryStorage] = []
     single.send(CreateTopic("orders", 1), lambda _: images.append(storage.after_power_cut()))
@@ -64,8 +63,7 @@ def test_a_result_is_durable_when_it_arrives():
     assert "orders" in Single(images[0]).replica.view.topics
 
 
-def test_a_thousand_commands_survive_a_power_cut_without_close():
-    storage = MemoryStorage()
+def test_a_thousand_commands_survive_a_power_cut_without_close(storage):
     single = Single(storage)
     for n in range(1_000):
         assert single.do(CreateTopic(f"t{n}", 1)).created
@@ -75,8 +73,7 @@ def test_a_thousand_commands_survive_a_power_cut_without_close():
     assert again.replica.applied_index > before.version
 
 
-def test_many_commands_in_flight_share_one_fsync():
-    storage = MemoryStorage()
+def test_many_commands_in_flight_share_one_fsync(storage):
     single = Single(storage)
     outcomes: list[Outcome] = []
     for n in range(200):
@@ -87,8 +84,7 @@ def test_many_commands_in_flight_share_one_fsync():
     assert storage.calls - calls == 2  # one write, one fdatasync
 
 
-def test_an_idle_replica_touches_no_disk():
-    storage = MemoryStorage()
+def test_an_idle_replica_touches_no_disk(storage):
     single = Single(storage)
     calls = storage.calls
     for _ in range(100):
@@ -96,15 +92,13 @@ def test_an_idle_replica_touches_no_disk():
     assert storage.calls == calls
 
 
-def test_a_retry_after_a_restart_gets_the_original_result():
-    storage = MemoryStorage()
+def test_a_retry_after_a_restart_gets_the_original_result(storage):
     assert Single(storage).do(CreateTopic("orders", 1)).created
     again = Single(storage.after_power_cut())  # numbers its requests from 1 again
     assert again.do(CreateTopic("orders", 1)).created
 
 
-def test_epochs_rise_with_each_start():
-    storage = MemoryStorage()
+def test_epochs_rise_with_each_start(storage):
     for incarnation in (1, 2, 3):
         single = Single(storage, client=f"c{incarnation}")
         assert single.do(RegisterNode("n1", "127.0.0.1:9001", incarnation)).ok
@@ -186,8 +180,7 @@ def test_close_notifies_waiting_commands():
     assert isinstance(outcomes[0], OutcomeUnknownError)
 
 
-def test_the_journal_stays_small():
-    storage = MemoryStorage()
+def test_the_journal_stays_small(storage):
     single = Single(storage, options=Options(compact_entries=500))
     outcomes: list[Outcome] = []
     for n in range(20_000):
@@ -245,8 +238,7 @@ def _topics_until_power_cut(
 
 
 @pytest.mark.parametrize("name", ["ballot", "journal", "snapshot"])
-def test_a_corrupt_file_fails_to_open(name):
-    storage = MemoryStorage()
+def test_a_corrupt_file_fails_to_open(storage, name):
     single = Single(storage, options=Options(compact_entries=4))
     for n in range(8):
         single.do(CreateTopic(f"t{n}", 1))
@@ -260,8 +252,7 @@ def test_a_corrupt_file_fails_to_open(name):
             Single(corrupt)
 
 
-def test_a_snapshot_of_a_later_version_refuses_to_open():
-    storage = MemoryStorage()
+def test_a_snapshot_of_a_later_version_refuses_to_open(storage):
     single = Single(storage, options=Options(compact_entries=4))
     for _ in range(8):
         single.do(Noop())
@@ -273,8 +264,7 @@ def test_a_snapshot_of_a_later_version_refuses_to_open():
 
 
 @pytest.mark.parametrize("name", ["ballot", "journal", "snapshot"])
-def test_a_missing_file_refuses_to_open(name):
-    storage = MemoryStorage()
+def test_a_missing_file_refuses_to_open(storage, name):
     single = Single(storage, options=Options(compact_entries=4))
     for n in range(8):
         single.do(CreateTopic(f"t{n}", 1))

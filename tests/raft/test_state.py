@@ -97,50 +97,48 @@ def test_invariants_hold_after_every_command(log):
         assert state._topics._partition_count == sum(t.partitions for t in view.topics.values())
 
 
-def test_creating_a_topic_is_idempotent():
-    m = Machine()
-    first = m.do(CreateTopic("orders", 4, {"max_attempts": 3}))
+def test_creating_a_topic_is_idempotent(machine):
+    first = machine.do(CreateTopic("orders", 4, {"max_attempts": 3}))
     assert first == Result(Status.OK, created=True, id=1)
-    again = m.do(CreateTopic("orders", 4, {"max_attempts": 3}))
+    again = machine.do(CreateTopic("orders", 4, {"max_attempts": 3}))
     assert again == Result(Status.OK, created=False, id=1)
-    other = m.do(CreateTopic("orders", 8, {"max_attempts": 3}))
+    other = machine.do(CreateTopic("orders", 8, {"max_attempts": 3}))
     assert other.status is Status.CONFLICT
     assert "partitions=4" in other.detail
     assert "partitions=8" in other.detail
-    assert m.do(CreateTopic("orders", 4)).status is Status.CONFLICT
+    assert machine.do(CreateTopic("orders", 4)).status is Status.CONFLICT
 
 
-def test_a_topic_id_is_never_reused():
-    m = Machine()
-    assert m.do(CreateTopic("orders", 1)).id == 1
-    assert m.do(DeleteTopic("orders")).id == 1
-    assert m.do(CreateTopic("orders", 1)).id == 2
+def test_a_topic_id_is_never_reused(machine):
+    assert machine.do(CreateTopic("orders", 1)).id == 1
+    assert machine.do(DeleteTopic("orders")).id == 1
+    assert machine.do(CreateTopic("orders", 1)).id == 2
 
 
-def test_a_late_deletion_spares_a_recreated_topic():
-    m = Machine()
+def test_a_late_deletion_spares_a_recreated_topic(machine):
     for _ in range(2):
-        m.do(CreateTopic("orders", 1))
-        m.do(DeleteTopic("orders", 1))
-    assert m.state.view.topics["orders"].id == 2
-    assert m.do(DeleteTopic("orders", 2)).ok
+        machine.do(CreateTopic("orders", 1))
+        machine.do(DeleteTopic("orders", 1))
+    assert machine.state.view.topics["orders"].id == 2
+    assert machine.do(DeleteTopic("orders", 2)).ok
 
 
-def test_deleting_a_topic_deletes_only_its_groups():
-    m = Machine()
+def test_deleting_a_topic_deletes_only_its_groups(machine):
     for topic in ("a", "b"):
-        m.do(CreateTopic(topic, 1))
-        m.do(PutGroup(topic, "g", "shared"))
-    m.do(DeleteTopic("a"))
-    assert set(m.state.view.groups) == {("b", "g")}
-    assert m.do(DeleteTopic("a")).status is Status.NOT_FOUND
+        machine.do(CreateTopic(topic, 1))
+        machine.do(PutGroup(topic, "g", "shared"))
+    machine.do(DeleteTopic("a"))
+    assert set(machine.state.view.groups) == {("b", "g")}
+    assert machine.do(DeleteTopic("a")).status is Status.NOT_FOUND
 
 
 @pytest.mark.parametrize("name", ["", ".", "..", "a b", "a/b", "é", "a\n", "x" * 250])
-def test_bad_names_are_invalid(name):
-    m = Machine()
-    m.do(CreateTopic("orders", 1))
-    for result in (m.do(CreateTopic(name, 1)), m.do(PutGroup("orders", name, "shared"))):
+def test_bad_names_are_invalid(machine, name):
+    machine.do(CreateTopic("orders", 1))
+    for result in (
+        machine.do(CreateTopic(name, 1)),
+        machine.do(PutGroup("orders", name, "shared")),
+    ):
         assert result.status is Status.INVALID
         assert len(result.detail) < 250
 
@@ -176,119 +174,113 @@ def test_a_group_needs_its_topic():
     assert Machine().do(PutGroup("orders", "g", "shared")).status is Status.NOT_FOUND
 
 
-def test_putting_a_group_again_replaces_its_settings_but_not_its_mode():
-    m = Machine()
-    m.do(CreateTopic("orders", 1))
-    assert m.do(PutGroup("orders", "g", "ordered")).created
-    assert m.do(PutGroup("orders", "g", "ordered", {"max_attempts": 2})) == Result(Status.OK, id=1)
-    assert m.state.view.groups["orders", "g"].settings == {"max_attempts": 2}
-    assert m.do(PutGroup("orders", "g", "shared")).status is Status.CONFLICT
-    assert m.do(PutGroup("orders", "g2", "random")).status is Status.INVALID
-    assert m.do(PutGroup("orders", "g2", "shared", {"replication": 3})).status is Status.INVALID
+def test_putting_a_group_again_replaces_its_settings_but_not_its_mode(machine):
+    machine.do(CreateTopic("orders", 1))
+    assert machine.do(PutGroup("orders", "g", "ordered")).created
+    assert machine.do(PutGroup("orders", "g", "ordered", {"max_attempts": 2})) == Result(
+        Status.OK, id=1
+    )
+    assert machine.state.view.groups["orders", "g"].settings == {"max_attempts": 2}
+    assert machine.do(PutGroup("orders", "g", "shared")).status is Status.CONFLICT
+    assert machine.do(PutGroup("orders", "g2", "random")).status is Status.INVALID
+    assert (
+        machine.do(PutGroup("orders", "g2", "shared", {"replication": 3})).status is Status.INVALID
+    )
 
 
-def test_deleting_a_group():
-    m = Machine()
-    m.do(CreateTopic("orders", 1))
-    m.do(PutGroup("orders", "g", "ordered"))
-    assert m.do(DeleteGroup("orders", "g")).ok
-    assert m.do(DeleteGroup("orders", "g")).status is Status.NOT_FOUND
+def test_deleting_a_group(machine):
+    machine.do(CreateTopic("orders", 1))
+    machine.do(PutGroup("orders", "g", "ordered"))
+    assert machine.do(DeleteGroup("orders", "g")).ok
+    assert machine.do(DeleteGroup("orders", "g")).status is Status.NOT_FOUND
 
 
-def test_registration_rejects_stale_incarnations_and_invalid_fields():
-    m = Machine()
-    assert m.do(RegisterNode("n1", "h:1", 1)).created
-    assert m.do(RegisterNode("n1", "h:2", 2)) == Result(Status.OK)
-    assert m.state.view.nodes["n1"] == NodeInfo("n1", "h:2", 2)
-    assert m.do(RegisterNode("n1", "h:1", 1)).status is Status.CONFLICT
-    assert m.do(RegisterNode("n 2", "h:1", 1)).status is Status.INVALID
-    assert m.do(RegisterNode("n2", "", 1)).status is Status.INVALID
-    assert m.do(RegisterNode("n2", "h:1", -1)).status is Status.INVALID
+def test_registration_rejects_stale_incarnations_and_invalid_fields(machine):
+    assert machine.do(RegisterNode("n1", "h:1", 1)).created
+    assert machine.do(RegisterNode("n1", "h:2", 2)) == Result(Status.OK)
+    assert machine.state.view.nodes["n1"] == NodeInfo("n1", "h:2", 2)
+    assert machine.do(RegisterNode("n1", "h:1", 1)).status is Status.CONFLICT
+    assert machine.do(RegisterNode("n 2", "h:1", 1)).status is Status.INVALID
+    assert machine.do(RegisterNode("n2", "", 1)).status is Status.INVALID
+    assert machine.do(RegisterNode("n2", "h:1", -1)).status is Status.INVALID
 
 
-def test_partitions_are_spread_over_the_nodes():
-    m = Machine()
+def test_partitions_are_spread_over_the_nodes(machine):
     for node in ("n3", "n2", "n1"):
-        m.do(RegisterNode(node, "h:1", 1))
-    m.do(CreateTopic("a", 60, {"replication": 2}))
-    topic = m.state.view.topics["a"]
+        machine.do(RegisterNode(node, "h:1", 1))
+    machine.do(CreateTopic("a", 60, {"replication": 2}))
+    topic = machine.state.view.topics["a"]
     assert set(topic.leaders) == {"n1", "n2", "n3"}
     assert topic.epochs == (1,) * 60
     assert all(len(set(nodes)) == 2 for nodes in topic.replicas)
     assert topic.leaders == tuple(nodes[0] for nodes in topic.replicas)
     assert topic.isrs == topic.replicas
-    assert topic.versions == (m.index,) * 60
+    assert topic.versions == (machine.index,) * 60
 
 
-def test_the_cluster_setting_is_the_default_replication_factor():
-    m = Machine()
+def test_the_cluster_setting_is_the_default_replication_factor(machine):
     for node in ("n1", "n2"):
-        m.do(RegisterNode(node, "h:1", 1))
-    assert m.do(PutClusterSettings({"replication": 2})).ok
-    m.do(CreateTopic("a", 1))
-    m.do(CreateTopic("b", 1, {"replication": 1}))
-    m.do(CreateTopic("c", 1, {"replication": 7}))
-    topics = m.state.view.topics
+        machine.do(RegisterNode(node, "h:1", 1))
+    assert machine.do(PutClusterSettings({"replication": 2})).ok
+    machine.do(CreateTopic("a", 1))
+    machine.do(CreateTopic("b", 1, {"replication": 1}))
+    machine.do(CreateTopic("c", 1, {"replication": 7}))
+    topics = machine.state.view.topics
     assert [len(topics[name].replicas[0]) for name in "abc"] == [2, 1, 2]
-    assert m.state.view.settings == {"replication": 2}
-    assert m.do(PutClusterSettings({"replication": 8})).status is Status.INVALID
-    assert m.do(PutClusterSettings({"colour": 1})).status is Status.INVALID
+    assert machine.state.view.settings == {"replication": 2}
+    assert machine.do(PutClusterSettings({"replication": 8})).status is Status.INVALID
+    assert machine.do(PutClusterSettings({"colour": 1})).status is Status.INVALID
 
 
-def test_creating_a_topic_needs_enough_available_nodes():
-    m = Machine()
+def test_creating_a_topic_needs_enough_available_nodes(machine):
     for node in ("n1", "n2"):
-        m.do(RegisterNode(node, "h:1", 1))
+        machine.do(RegisterNode(node, "h:1", 1))
     asked = CreateTopic("t", 1, {"replication": 3}, fewest=2)
-    m.do(SetNodeState("n2", 1, "draining"))
-    refused = m.do(asked)
-    assert (refused.status, "t" in m.state.view.topics) == (Status.NOT_NOW, False)
+    machine.do(SetNodeState("n2", 1, "draining"))
+    refused = machine.do(asked)
+    assert (refused.status, "t" in machine.state.view.topics) == (Status.NOT_NOW, False)
     assert "needs 2 available nodes to survive a disk loss, but has 1" in refused.detail
-    m.do(SetNodeState("n2", 1, "alive"))
-    assert m.do(asked).created
-    m.do(SetNodeState("n2", 1, "fenced"))
-    assert m.do(asked).ok
+    machine.do(SetNodeState("n2", 1, "alive"))
+    assert machine.do(asked).created
+    machine.do(SetNodeState("n2", 1, "fenced"))
+    assert machine.do(asked).ok
 
 
-def test_bump_epochs_covers_own_and_leaderless_partitions():
-    m = Machine()
-    m.do(CreateTopic("early", 1))
-    assert m.state.view.topics["early"].leaders == (NO_LEADER,)
+def test_bump_epochs_covers_own_and_leaderless_partitions(machine):
+    machine.do(CreateTopic("early", 1))
+    assert machine.state.view.topics["early"].leaders == (NO_LEADER,)
     for node in ("n1", "n2"):
-        m.do(RegisterNode(node, "h:1", 1))
-    m.do(CreateTopic("both", 20))
-    assert m.do(BumpEpochs("n1")).ok
-    topics = m.state.view.topics
+        machine.do(RegisterNode(node, "h:1", 1))
+    machine.do(CreateTopic("both", 20))
+    assert machine.do(BumpEpochs("n1")).ok
+    topics = machine.state.view.topics
     assert (topics["early"].leaders, topics["early"].epochs) == (("n1",), (2,))
     assert topics["early"].replicas == topics["early"].isrs == (("n1",),)
     both = topics["both"]
     assert set(zip(both.leaders, both.epochs, strict=True)) == {("n1", 2), ("n2", 1)}
-    assert m.do(BumpEpochs("n9")).status is Status.NOT_FOUND
+    assert machine.do(BumpEpochs("n9")).status is Status.NOT_FOUND
 
 
-def test_the_clock_is_the_highest_command_timestamp():
-    m = Machine()
-    m.do(CreateTopic("a", 1), ts_ms=500)
-    m.do(CreateTopic("b", 1), ts_ms=300)
-    assert m.state.clock_ms == 500
-    assert m.state.view.topics["b"].created_ms == 500
+def test_the_clock_is_the_highest_command_timestamp(machine):
+    machine.do(CreateTopic("a", 1), ts_ms=500)
+    machine.do(CreateTopic("b", 1), ts_ms=300)
+    assert machine.state.clock_ms == 500
+    assert machine.state.view.topics["b"].created_ms == 500
 
 
-def test_the_number_of_topics_is_limited():
-    m = Machine()
+def test_the_number_of_topics_is_limited(machine):
     for n in range(limits.TOPICS_MAX):
-        assert m.do(CreateTopic(f"t{n}", 1)).created
-    assert m.do(CreateTopic("more", 1)).status is Status.LIMIT
-    assert m.do(CreateTopic("t0", 1)).ok
-    m.do(DeleteTopic("t0"))
-    assert m.do(CreateTopic("more", 1)).created
+        assert machine.do(CreateTopic(f"t{n}", 1)).created
+    assert machine.do(CreateTopic("more", 1)).status is Status.LIMIT
+    assert machine.do(CreateTopic("t0", 1)).ok
+    machine.do(DeleteTopic("t0"))
+    assert machine.do(CreateTopic("more", 1)).created
 
 
-def test_the_number_of_partitions_is_limited():
-    m = Machine()
+def test_the_number_of_partitions_is_limited(machine):
     for n in range(limits.PARTITIONS_MAX // 1_000):
-        assert m.do(CreateTopic(f"t{n}", 1_000)).created
-    assert m.do(CreateTopic("more", 1)).status is Status.LIMIT
+        assert machine.do(CreateTopic(f"t{n}", 1_000)).created
+    assert machine.do(CreateTopic("more", 1)).status is Status.LIMIT
 
 
 @pytest.mark.parametrize(
@@ -306,37 +298,33 @@ def test_groups_and_nodes_are_limited(monkeypatch, limit, make):
     assert m.do(make(0)).ok
 
 
-def test_a_handler_bug_becomes_an_internal_result(monkeypatch):
-    m = Machine()
-    monkeypatch.setattr(m.state, "_dispatch", lambda _: 1 // 0)
-    assert m.state.apply_blob(encode(Request("c", 1, 1, Noop())), 1).status is Status.INTERNAL
+def test_a_handler_bug_becomes_an_internal_result(machine, monkeypatch):
+    monkeypatch.setattr(machine.state, "_dispatch", lambda _: 1 // 0)
+    assert machine.state.apply_blob(encode(Request("c", 1, 1, Noop())), 1).status is Status.INTERNAL
 
 
-def test_memory_errors_propagate(monkeypatch):
-    m = Machine()
-
+def test_memory_errors_propagate(machine, monkeypatch):
     def no_memory(_: Command) -> Result:
         raise MemoryError
 
-    monkeypatch.setattr(m.state, "_dispatch", no_memory)
+    monkeypatch.setattr(machine.state, "_dispatch", no_memory)
     with pytest.raises(MemoryError):
-        m.state.apply_blob(encode(Request("c", 1, 1, Noop())), 1)
+        machine.state.apply_blob(encode(Request("c", 1, 1, Noop())), 1)
 
 
-def test_set_replication_changes_only_the_setting():
-    m = Machine()
+def test_set_replication_changes_only_the_setting(machine):
     for node in ("n1", "n2"):
-        m.do(RegisterNode(node, "h:1", 1))
-    m.do(CreateTopic("t", 1, {"replication": 2, "min_insync": 2}))
-    assert "min_insync=2 is more" in m.do(SetReplication("t", 1)).detail
-    assert m.do(SetReplication("t", 3)).status is Status.LIMIT
-    assert m.do(SetReplication("t", 0)).status is Status.INVALID
-    assert m.do(SetReplication("u", 1)).status is Status.NOT_FOUND
-    m.do(CreateTopic("v", 1, {"retention_ms": 5}))
-    replicas = m.state.view.topics["v"].replicas
-    assert m.do(SetReplication("v", 2)).ok
-    assert m.state.view.topics["v"].settings == {"replication": 2, "retention_ms": 5}
-    assert m.state.view.topics["v"].replicas == replicas
+        machine.do(RegisterNode(node, "h:1", 1))
+    machine.do(CreateTopic("t", 1, {"replication": 2, "min_insync": 2}))
+    assert "min_insync=2 is more" in machine.do(SetReplication("t", 1)).detail
+    assert machine.do(SetReplication("t", 3)).status is Status.LIMIT
+    assert machine.do(SetReplication("t", 0)).status is Status.INVALID
+    assert machine.do(SetReplication("u", 1)).status is Status.NOT_FOUND
+    machine.do(CreateTopic("v", 1, {"retention_ms": 5}))
+    replicas = machine.state.view.topics["v"].replicas
+    assert machine.do(SetReplication("v", 2)).ok
+    assert machine.state.view.topics["v"].settings == {"replication": 2, "retention_ms": 5}
+    assert machine.state.view.topics["v"].replicas == replicas
 
 
 @pytest.mark.parametrize(
@@ -354,18 +342,17 @@ def test_invalid_acks_and_min_insync_are_rejected(settings, problem):
     assert problem in result.detail
 
 
-def test_an_image_of_version_three_is_read():
-    m = Machine()
-    m.do(RegisterNode("n1", "h:1", 1))
-    m.do(CreateTopic("t", 2))
-    m.do(PutGroup("t", "g", "ordered"))
-    old = msgpack.unpackb(msgpack.packb(m.state.to_plain()))
+def test_an_image_of_version_three_is_read(machine):
+    machine.do(RegisterNode("n1", "h:1", 1))
+    machine.do(CreateTopic("t", 2))
+    machine.do(PutGroup("t", "g", "ordered"))
+    old = msgpack.unpackb(msgpack.packb(machine.state.to_plain()))
     old[0] = 3
     old[5] = [topic[:-1] for topic in old[5]]
     old[6] = [group[:-2] for group in old[6]]
     read = ClusterState()
     read.restore(old)
-    assert read.view == m.state.view
+    assert read.view == machine.state.view
 
 
 def test_another_version_of_the_image_is_refused():

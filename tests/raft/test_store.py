@@ -45,8 +45,7 @@ def test_every_combination_of_missing_files(present):
         assert storage.files == before
 
 
-def test_a_vote_is_durable_and_fixed_within_its_term():
-    storage = MemoryStorage()
+def test_a_vote_is_durable_and_fixed_within_its_term(storage):
     hard_state = HardState.create(storage, "b")
     hard_state.record(3, "n2")
     again = HardState.open(storage.after_power_cut(), "b")

@@ -1,8 +1,9 @@
 import pytest
 
-from chronosdb.testing.memory_disk import MemoryDisk
+from tests.wal.logs import open_log
 
 
 @pytest.fixture
-def disk():
-    return MemoryDisk()
+def log(disk):
+    """An empty log on `disk`."""
+    return open_log(disk)

@@ -65,8 +65,7 @@ def test_a_repair_may_begin_in_the_middle_of_a_bad_block():
     assert replica.scrub() is None
 
 
-def test_a_bad_sector_inside_a_payload_of_zeros_is_repaired():
-    disk = MemoryDisk()
+def test_a_bad_sector_inside_a_payload_of_zeros_is_repaired(disk):
     log = open_log(disk, replace(OPTIONS, max_record_bytes=14_000))
     log.append([structs.replace(one_event(), body=[bytes(13_000)])])
     raw = log.raw(0, 1)

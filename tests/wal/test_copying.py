@@ -64,8 +64,7 @@ def test_raw_returns_the_whole_log_in_chunks(leader):
         assert b"".join(pieces) == raw_bytes(leader)
 
 
-def test_raw_returns_at_least_one_record(disk):
-    log = open_log(disk)
+def test_raw_returns_at_least_one_record(log):
     (large,) = log.append([draft(1, 512)])
     grow(log, groups=1)
     assert len(log.raw(0, 10)) == large.next_lsn
@@ -85,8 +84,7 @@ def test_raw_outside_the_log_is_out_of_range(leader, lsn, stop):
         leader.raw(lsn, 1000, stop)
 
 
-def test_raw_never_returns_corrupt_records(disk):
-    log = open_log(disk)
+def test_raw_never_returns_corrupt_records(log, disk):
     records = grow(log, groups=3)
     bad = records[4].lsn
     disk.damage(f"{DIRECTORY}/{0:020d}.log", 64 + bad + 70, b"\xff")
@@ -98,8 +96,7 @@ def test_raw_never_returns_corrupt_records(disk):
     assert len(log.raw(records[5].lsn, 1 << 20)) == log.end_lsn - records[5].lsn
 
 
-def test_raw_stops_at_a_discontinuity(disk):
-    log = open_log(disk)
+def test_raw_stops_at_a_discontinuity(log, disk):
     first, second, *_ = grow(log, groups=1)
     wrong = structs.replace(first.end, offset=77)
     stray, _ = group([draft(5)], wrong, 0)

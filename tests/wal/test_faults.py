@@ -132,9 +132,7 @@ def append_and_sync(log: Log) -> None:
 
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC, errno.EINTR])
-def test_after_the_first_failed_write_or_sync_nothing_is_accepted(call, code):
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_after_the_first_failed_write_or_sync_nothing_is_accepted(disk, log, call, code):
     records = grow(log, groups=2)
     log.reserve(84)
     disk.fail_at(1 if call == "pwrite" else 2, code)
@@ -155,10 +153,8 @@ def test_after_the_first_failed_write_or_sync_nothing_is_accepted(call, code):
     assert "fdatasync" not in disk.calls
 
 
-def test_a_failed_sync_is_not_retried():
+def test_a_failed_sync_is_not_retried(disk, log):
     """Like Linux, the disk model drops dirty pages after a failed fsync."""
-    disk = MemoryDisk()
-    log = open_log(disk)
     records = grow(log, groups=2)
     log.append([draft(1)])
     disk.fail_at(1)
@@ -192,9 +188,7 @@ def test_a_process_that_dies_just_after_rolling_loses_nothing_to_a_later_power_c
     raise AssertionError("rolling never ends")
 
 
-def test_a_read_error_is_not_a_torn_tail():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_a_read_error_is_not_a_torn_tail(disk, log):
     records = grow(log, groups=3)
     log.close()
     failures = 0

@@ -17,16 +17,14 @@ from chronosdb.wal import (
 from tests.wal.logs import DIRECTORY, LOG_ID, SMALL, draft, drafts, grow, open_log, records_of
 
 
-def test_a_new_log_is_empty(disk):
-    log = open_log(disk)
+def test_a_new_log_is_empty(log):
     assert (log.start_lsn, log.end_lsn, log.synced_lsn) == (0, 0, 0)
     assert (log.next_offset, log.next_position, log.last_ts_ms) == (0, 0, 0)
     assert records_of(log) == []
     assert log.failed is None
 
 
-def test_appended_records_are_contiguous(disk):
-    log = open_log(disk)
+def test_appended_records_are_contiguous(log):
     records = log.append(drafts(1, 3))
     assert [r.lsn for r in records] == [0, 84, 168]
     assert [r.offset for r in records] == [0, 1, 3]
@@ -36,8 +34,7 @@ def test_appended_records_are_contiguous(disk):
     assert records_of(log) == records
 
 
-def test_only_sync_makes_records_durable(disk):
-    log = open_log(disk)
+def test_only_sync_makes_records_durable(log, disk):
     log.append(drafts(1, 3))
     assert log.synced_lsn == 0
     log.sync()
@@ -48,24 +45,21 @@ def test_only_sync_makes_records_durable(disk):
     assert open_log(disk).end_lsn == 252
 
 
-def test_sync_with_nothing_new_does_not_touch_the_disk(disk):
-    log = open_log(disk)
+def test_sync_with_nothing_new_does_not_touch_the_disk(log, disk):
     grow(log, groups=1)
     disk.calls.clear()
     log.sync()
     assert disk.calls == []
 
 
-def test_a_group_is_one_write(disk):
-    log = open_log(disk)
+def test_a_group_is_one_write(log, disk):
     log.reserve(1000)
     disk.calls.clear()
     log.append(drafts(0, 10))
     assert disk.calls == ["pwrite"]
 
 
-def test_a_record_stores_the_durable_lsn(disk):
-    log = open_log(disk)
+def test_a_record_stores_the_durable_lsn(log):
     unsynced = log.append(drafts(0, 2)) + log.append(drafts(2, 2))
     log.sync()
     synced = log.append(drafts(4, 2))
@@ -73,22 +67,19 @@ def test_a_record_stores_the_durable_lsn(disk):
     assert [r.synced_lsn for r in synced] == [336, 336]
 
 
-def test_log_time_never_goes_back(disk):
-    log = open_log(disk)
+def test_log_time_never_goes_back(log, disk):
     records = log.append([Draft(1, ts, [b""]) for ts in (500, 300, 700)])
     assert [r.ts_ms for r in records] == [500, 500, 700]
     log.close()
     assert open_log(disk).append([Draft(1, 100, [b""])])[0].ts_ms == 700
 
 
-def test_an_empty_group_changes_nothing(disk):
-    log = open_log(disk)
+def test_an_empty_group_changes_nothing(log):
     assert log.append([]) == []
     assert log.end_lsn == 0
 
 
-def test_read_gives_the_record_at_an_lsn(disk):
-    log = open_log(disk)
+def test_read_gives_the_record_at_an_lsn(log):
     for record in grow(log, groups=20):
         assert log.read(record.lsn) == record
 
@@ -102,15 +93,13 @@ def test_a_record_larger_than_every_buffer_reads_back(disk):
 
 
 @pytest.mark.parametrize("lsn", [-1, 252, 10_000])
-def test_read_outside_the_log_is_out_of_range(disk, lsn):
-    log = open_log(disk)
+def test_read_outside_the_log_is_out_of_range(log, lsn):
     log.append(drafts(0, 3))
     with pytest.raises(OutOfRange, match="outside the log, which spans 0 to 252"):
         log.read(lsn)
 
 
-def test_scan_gives_any_range(disk):
-    log = open_log(disk)
+def test_scan_gives_any_range(log):
     records = grow(log, groups=20)
     for i in range(0, len(records), 7):
         for j in range(i, len(records), 5):
@@ -120,15 +109,13 @@ def test_scan_gives_any_range(disk):
 
 
 @pytest.mark.parametrize(("start", "stop"), [(-1, 10), (10, 5), (0, 10_000), (10_000, None)])
-def test_scan_outside_the_log_raises_before_iteration(disk, start, stop):
-    log = open_log(disk)
+def test_scan_outside_the_log_raises_before_iteration(log, start, stop):
     log.append(drafts(0, 3))
     with pytest.raises(OutOfRange):
         log.scan(start, stop)
 
 
-def test_a_scan_ends_where_the_log_ended_when_it_began(disk):
-    log = open_log(disk)
+def test_a_scan_ends_where_the_log_ended_when_it_began(log):
     records = grow(log, groups=10)
     scan = log.scan()
     first = next(scan)
@@ -136,8 +123,7 @@ def test_a_scan_ends_where_the_log_ended_when_it_began(disk):
     assert [first, *scan] == records
 
 
-def test_lookup_by_offset_and_position(disk):
-    log = open_log(disk)
+def test_lookup_by_offset_and_position(log, disk):
     records = grow(log, groups=40)
     assert len(disk.listdir(DIRECTORY)) > 5
     for record in records:
@@ -148,8 +134,7 @@ def test_lookup_by_offset_and_position(disk):
 
 
 @pytest.mark.parametrize("outside", [-1, 10**6])
-def test_lookup_outside_the_log_is_out_of_range(disk, outside):
-    log = open_log(disk)
+def test_lookup_outside_the_log_is_out_of_range(log, outside):
     grow(log, groups=5)
     with pytest.raises(OutOfRange, match="offset"):
         log.at_offset(outside)
@@ -161,8 +146,7 @@ def test_lookup_outside_the_log_is_out_of_range(disk, outside):
         log.at_position(log.next_position)
 
 
-def test_lookup_by_time_finds_the_first_record_at_or_after_it(disk):
-    log = open_log(disk)
+def test_lookup_by_time_finds_the_first_record_at_or_after_it(log):
     for ts in (10, 10, 10, 20, 30, 30, 50):
         log.append([Draft(1, ts, [bytes(300)]) for _ in range(3)])
     records = records_of(log)
@@ -173,16 +157,14 @@ def test_lookup_by_time_finds_the_first_record_at_or_after_it(disk):
         log.at_time(51)
 
 
-def test_an_empty_log_holds_no_offset_and_no_time(disk):
-    log = open_log(disk)
+def test_an_empty_log_holds_no_offset_and_no_time(log):
     with pytest.raises(OutOfRange):
         log.at_offset(0)
     with pytest.raises(OutOfRange):
         log.at_time(0)
 
 
-def test_limits_are_checked_before_anything_is_written(disk):
-    log = open_log(disk)
+def test_limits_are_checked_before_anything_is_written(log):
     with pytest.raises(TooLarge, match="513 bytes exceeds max_record_bytes, 512"):
         log.append([draft(0), draft(1, size=513)])
     with pytest.raises(TooLarge, match="split it"):
@@ -194,15 +176,13 @@ def test_limits_are_checked_before_anything_is_written(disk):
     log.append([draft(0, size=512)])
 
 
-def test_an_invalid_draft_writes_nothing(disk):
-    log = open_log(disk)
+def test_an_invalid_draft_writes_nothing(log):
     with pytest.raises(ValueError, match="kind"):
         log.append([draft(0), Draft(0, 0, [b""])])
     assert log.end_lsn == 0
 
 
-def test_close_makes_all_records_durable(disk):
-    log = open_log(disk)
+def test_close_makes_all_records_durable(log, disk):
     records = grow(log, groups=7)
     log.append([draft(3)])
     records = records_of(log)
@@ -214,8 +194,7 @@ def test_close_makes_all_records_durable(disk):
     assert again.recovery.torn_bytes == 0
 
 
-def test_close_releases_preallocated_space(disk):
-    log = open_log(disk)
+def test_close_releases_preallocated_space(log, disk):
     log.reserve(100)
     log.append([draft(1)])
     path = f"{DIRECTORY}/{0:020d}.log"
@@ -224,8 +203,7 @@ def test_close_releases_preallocated_space(disk):
     assert disk.size(path) == 64 + 84
 
 
-def test_a_closed_log_refuses_everything(disk):
-    log = open_log(disk)
+def test_a_closed_log_refuses_everything(log):
     grow(log, groups=1)
     log.close()
     log.close()
@@ -236,8 +214,7 @@ def test_a_closed_log_refuses_everything(disk):
         log.read(0)
 
 
-def test_a_read_only_log_reads_and_refuses_to_write(disk):
-    log = open_log(disk)
+def test_a_read_only_log_reads_and_refuses_to_write(log, disk):
     records = grow(log, groups=7)
     log.close()
     again = open_log(disk, writable=False)
@@ -247,8 +224,7 @@ def test_a_read_only_log_reads_and_refuses_to_write(disk):
     again.close()
 
 
-def test_a_read_only_log_reports_only_the_proven_durable_lsn(disk):
-    log = open_log(disk)
+def test_a_read_only_log_reports_only_the_proven_durable_lsn(log, disk):
     grow(log, groups=2, per_group=1)
     log.append([draft(9)])
     reader = open_log(disk, writable=False)
@@ -256,8 +232,7 @@ def test_a_read_only_log_reports_only_the_proven_durable_lsn(disk):
     assert reader.synced_lsn == log.synced_lsn
 
 
-def test_any_log_can_be_read_without_knowing_its_id(disk):
-    log = open_log(disk)
+def test_any_log_can_be_read_without_knowing_its_id(log, disk):
     records = grow(log, groups=2)
     log.close()
     again = Log.open(disk, DIRECTORY, SMALL, log_id=None, writable=False)

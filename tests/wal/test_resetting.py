@@ -131,8 +131,7 @@ def test_a_crash_at_any_call_leaves_the_old_log_or_the_new(start, fault):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("start", STARTS)
-def test_every_state_after_a_power_cut_is_the_old_or_new_log(start):
-    disk = MemoryDisk()
+def test_every_state_after_a_power_cut_is_the_old_or_new_log(disk, start):
     log = old_log(disk)
     old, synced = records_of(log), log.synced_lsn
     done = False

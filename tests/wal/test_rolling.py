@@ -22,9 +22,7 @@ def find_all(log: Log, records: list[Record]) -> None:
         assert log.at_time(record.ts_ms).ts_ms == record.ts_ms
 
 
-def test_segments_are_contiguous_and_within_the_size_limit():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_segments_are_contiguous_and_within_the_size_limit(disk, log):
     grow(log, groups=40)
     log.close()
     bases = [int(name[:20]) for name in segment_names(disk)]
@@ -38,9 +36,7 @@ def test_segments_are_contiguous_and_within_the_size_limit():
     assert max(sizes) <= SMALL.segment_bytes
 
 
-def test_a_group_never_spans_two_segments():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_a_group_never_spans_two_segments(disk, log):
     group = grow(log, groups=1, per_group=20)
     assert segment_names(disk) == [f"{0:020d}.log"]
     other = grow(log, groups=1, per_group=20)
@@ -48,9 +44,7 @@ def test_a_group_never_spans_two_segments():
     assert other[0].lsn == group[-1].next_lsn
 
 
-def test_a_group_may_fill_a_segment_to_its_last_byte():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_a_group_may_fill_a_segment_to_its_last_byte(disk, log):
     per_record = (SMALL.group_bytes_max - 4 * 64) // 4
     grow(log, groups=1, per_group=4, size=per_record)
     grow(log, groups=1, per_group=4, size=per_record)
@@ -59,17 +53,13 @@ def test_a_group_may_fill_a_segment_to_its_last_byte():
     assert sizes == [SMALL.segment_bytes] * 2
 
 
-def test_append_rolls_by_itself_when_nothing_was_reserved():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_append_rolls_by_itself_when_nothing_was_reserved(disk, log):
     records = [record for _ in range(3) for record in log.append(drafts(0, 20))]
     assert len(segment_names(disk)) == 3
     assert records_of(log) == records
 
 
-def test_rolling_makes_the_previous_segment_durable():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_rolling_makes_the_previous_segment_durable(disk, log):
     unsynced = log.append(drafts(0, 20))
     assert log.synced_lsn == 0
     log.reserve(sum(d.nbytes for d in drafts(0, 20)))
@@ -79,8 +69,7 @@ def test_rolling_makes_the_previous_segment_durable():
     assert records_of(open_log(disk)) == unsynced
 
 
-def test_offsets_stay_contiguous_over_fifty_restarts():
-    disk = MemoryDisk()
+def test_offsets_stay_contiguous_over_fifty_restarts(disk):
     expected: list[Record] = []
     for restart in range(50):
         log = open_log(disk)
@@ -100,9 +89,7 @@ def _counters(records: list[Record]) -> tuple[int, int]:
     return (records[-1].end.offset, records[-1].end.position) if records else (0, 0)
 
 
-def test_an_empty_last_segment_preserves_the_next_offset():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_an_empty_last_segment_preserves_the_next_offset(disk, log):
     records = grow(log, groups=1, per_group=20)
     log.reserve(SMALL.group_bytes_max)
     disk.crash()
@@ -115,9 +102,7 @@ def test_an_empty_last_segment_preserves_the_next_offset():
 
 
 @pytest.mark.parametrize("restart", [False, True])
-def test_lookups_rebuild_missing_and_corrupt_sidecars(restart):
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_lookups_rebuild_missing_and_corrupt_sidecars(disk, log, restart):
     records = grow(log, groups=40)
     if restart:
         log.close()
@@ -137,9 +122,7 @@ def test_lookups_rebuild_missing_and_corrupt_sidecars(restart):
         assert disk.read_file(f"{DIRECTORY}/{name}") == before[name], "sidecar not rebuilt"
 
 
-def test_a_sidecar_that_covers_less_than_its_segment_is_not_used():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_a_sidecar_that_covers_less_than_its_segment_is_not_used(disk, log):
     records = grow(log, groups=2)
     log.close()
     stale = disk.read_file(f"{DIRECTORY}/{0:020d}.idx")
@@ -154,9 +137,7 @@ def test_a_sidecar_that_covers_less_than_its_segment_is_not_used():
     assert disk.read_file(f"{DIRECTORY}/{0:020d}.idx") == whole
 
 
-def test_a_read_only_log_writes_no_sidecar():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_a_read_only_log_writes_no_sidecar(disk, log):
     records = grow(log, groups=40)
     log.close()
     disk.unlink(f"{DIRECTORY}/{0:020d}.idx")
@@ -166,18 +147,14 @@ def test_a_read_only_log_writes_no_sidecar():
     assert not disk.exists(f"{DIRECTORY}/{0:020d}.idx")
 
 
-def test_leftover_temporary_files_are_removed():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_leftover_temporary_files_are_removed(disk, log):
     log.close()
     disk.write_file_atomic(f"{DIRECTORY}/{84:020d}.log.tmp", b"half")
     open_log(disk)
     assert not disk.exists(f"{DIRECTORY}/{84:020d}.log.tmp")
 
 
-def test_reads_reuse_open_files():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_reads_reuse_open_files(disk, log):
     records = grow(log, groups=40)
     disk.calls.clear()
     for record in records:

@@ -10,7 +10,6 @@ from chronosdb.wal.segment import (
     create_segment,
     file_position,
 )
-from tests.support.memory_disk import MemoryDisk
 from tests.wal.logs import LOG_ID
 
 HEADER = SegmentHeader(LOG_ID, Point(lsn=512, offset=40, position=20, ts_ms=1_700_000_000_000))
@@ -55,8 +54,7 @@ def test_file_position():
     assert file_position(512, 600) == SEGMENT_HEADER_BYTES + 88
 
 
-def test_a_new_segment_survives_a_power_cut_at_once():
-    disk = MemoryDisk()
+def test_a_new_segment_survives_a_power_cut_at_once(disk):
     disk.mkdir("/log")
     create_segment(disk, "/log", HEADER)
     disk.crash()

@@ -47,9 +47,7 @@ def test_allocation_size(need, step, limit, spendable, expected):
         assert allocation(need, step, limit, spendable) == expected
 
 
-def test_space_is_allocated_in_doubling_steps_and_never_past_the_segment():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_space_is_allocated_in_doubling_steps_and_never_past_the_segment(disk, log):
     sizes = []
     for _ in range(23):
         log.reserve(84)
@@ -58,18 +56,14 @@ def test_space_is_allocated_in_doubling_steps_and_never_past_the_segment():
     assert sorted(set(sizes)) == [64 + 256, 64 + 256 + 512, 64 + 256 + 512 + 1024, 2048]
 
 
-def test_reserving_preallocated_space_needs_no_disk_call():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_reserving_preallocated_space_needs_no_disk_call(disk, log):
     log.reserve(200)
     disk.calls.clear()
     log.reserve(100)
     assert disk.calls == []
 
 
-def test_reserved_space_is_writable_on_a_full_disk():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_reserved_space_is_writable_on_a_full_disk(disk, log):
     log.reserve(1500)
     disk.capacity = disk.used_bytes
     records = log.append(drafts(0, 17))
@@ -139,9 +133,7 @@ def test_a_full_disk_at_any_size_never_harms_the_log():
         assert records_of(open_log(disk, options)) == records
 
 
-def test_closing_on_a_full_disk_keeps_the_log():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_closing_on_a_full_disk_keeps_the_log(disk, log):
     records = grow(log, groups=3)
     disk.capacity = 0
     log.close()
@@ -157,9 +149,7 @@ def test_creating_a_log_on_a_full_disk_fails_cleanly():
     open_log(disk)
 
 
-def test_rolling_respects_the_reserve():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_rolling_respects_the_reserve(disk, log):
     grow(log, groups=1, per_group=20)
     disk.capacity = disk.used_bytes + SMALL.disk_reserve_bytes
     before = disk.listdir(DIRECTORY)

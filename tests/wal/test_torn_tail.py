@@ -59,9 +59,7 @@ def test_a_last_group_with_any_flipped_byte_leaves_a_prefix():
         assert log.recovery.torn_bytes > 0
 
 
-def test_any_flipped_byte_in_a_closed_log_is_reported():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_any_flipped_byte_in_a_closed_log_is_reported(disk, log):
     grow(log, groups=3)
     log.close()
     before = disk.read_file(PATH)
@@ -75,9 +73,7 @@ def test_any_flipped_byte_in_a_closed_log_is_reported():
         assert bad.read_file(PATH) == before, "opening a corrupt log changed it"
 
 
-def test_a_flipped_byte_in_a_sealed_segment_is_detected_on_read():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_a_flipped_byte_in_a_sealed_segment_is_detected_on_read(disk, log):
     records = grow(log, groups=12)
     log.close()
     size = disk.size(PATH)
@@ -93,9 +89,7 @@ def test_a_flipped_byte_in_a_sealed_segment_is_detected_on_read():
         assert records[len(right)].lsn <= at - 64 < records[len(right)].next_lsn
 
 
-def test_lookups_in_a_corrupt_segment_never_return_a_wrong_record():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_lookups_in_a_corrupt_segment_never_return_a_wrong_record(disk, log):
     records = grow(log, groups=12)
     log.close()
     for at in range(64, disk.size(PATH), 11):
@@ -112,9 +106,7 @@ def test_lookups_in_a_corrupt_segment_never_return_a_wrong_record():
                 continue
 
 
-def test_a_short_missing_or_oversized_sealed_segment_is_reported():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_a_short_missing_or_oversized_sealed_segment_is_reported(disk, log):
     grow(log, groups=20)
     log.close()
     names = [name for name in disk.listdir(DIRECTORY) if name.endswith(".log")]
@@ -142,9 +134,7 @@ def test_a_short_missing_or_oversized_sealed_segment_is_reported():
         open_log(longer)
 
 
-def test_discontinuous_records_are_detected_on_read():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_discontinuous_records_are_detected_on_read(disk, log):
     records = grow(log, groups=20)
     log.close()
     stale = encode_group([draft(1)], structs.replace(records[3].end, offset=999), 0)[0]
@@ -155,9 +145,7 @@ def test_discontinuous_records_are_detected_on_read():
         next(scan)
 
 
-def test_discontinuous_segments_are_detected_on_read():
-    disk = MemoryDisk()
-    log = open_log(disk)
+def test_discontinuous_segments_are_detected_on_read(disk, log):
     records = grow(log, groups=20)
     log.close()
     second = f"{DIRECTORY}/{disk.listdir(DIRECTORY)[3]}"
@@ -171,8 +159,7 @@ def test_discontinuous_segments_are_detected_on_read():
         next(scan)
 
 
-def test_a_log_that_lost_all_segments_is_not_a_new_log():
-    disk = MemoryDisk()
+def test_a_log_that_lost_all_segments_is_not_a_new_log(disk):
     disk.mkdir(DIRECTORY)
     with pytest.raises(LogCorrupt, match="durable up to lsn 84, but is missing"):
         open_log(disk, durable_lsn=84)

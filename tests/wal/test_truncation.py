@@ -250,8 +250,7 @@ def test_a_crash_at_any_call_leaves_the_old_or_truncated_log(lsn, fault):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("lsn", [0, 84 * 30, 84 * 63, 84 * 85, 84 * 92])
-def test_every_state_after_a_power_cut_is_the_old_or_truncated_log(lsn):
-    disk = MemoryDisk()
+def test_every_state_after_a_power_cut_is_the_old_or_truncated_log(disk, lsn):
     log, written = unsynced_log(disk, lsn)
     durable = below(written, log.synced_lsn)
     cut = below(written, lsn)

@@ -18,6 +18,7 @@ from chronosdb.node.replay import cancel_scan
 from chronosdb.raft import FeatureLevel
 from tests.node.metadata.test_feature_level import install
 from tests.node.partition.support import DAY_MS, NODE, SHORT, first_offset
+from tests.support.fixtures import fixture_of, parts_of
 from tests.support.http_api import Api
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
@@ -42,16 +43,19 @@ async def pending(db):
     return sorted([event.message_id async for event in db.pending("t")])
 
 
-async def test_a_restored_event_is_as_it_was_when_it_was_cancelled(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "a", key="ann", meta={"n": 1}, expires_at=FAR_MS + 9000)
-        await db.reschedule("t", "a", at=FAR_MS + 5000)
-        await db.cancel("t", "a")
-        assert await db.restore_cancelled("t") == RestoreResult(restored=1)
-        event = await db.get("t", "a")
-        assert (event.state, event.key, event.payload) == ("pending", b"ann", b"a")
-        assert (event.schedule_ts, event.expires_ts) == (FAR_MS + 5000, FAR_MS + 9000)
-        assert event.meta == {"n": 1}
+running = fixture_of(topic)
+_, db = parts_of("running", 2)
+
+
+async def test_a_restored_event_is_as_it_was_when_it_was_cancelled(db):
+    await publish(db, "a", key="ann", meta={"n": 1}, expires_at=FAR_MS + 9000)
+    await db.reschedule("t", "a", at=FAR_MS + 5000)
+    await db.cancel("t", "a")
+    assert await db.restore_cancelled("t") == RestoreResult(restored=1)
+    event = await db.get("t", "a")
+    assert (event.state, event.key, event.payload) == ("pending", b"ann", b"a")
+    assert (event.schedule_ts, event.expires_ts) == (FAR_MS + 5000, FAR_MS + 9000)
+    assert event.meta == {"n": 1}
 
 
 async def test_a_bulk_cancels_period_leaves_out_other_cancels(autojump_clock):
@@ -67,20 +71,18 @@ async def test_a_bulk_cancels_period_leaves_out_other_cancels(autojump_clock):
         assert await pending(db) == [*"bcdef"]
 
 
-async def test_the_period_of_a_refused_cancel_restores_nothing(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "a")
-        await db.cancel("t", "a")
-        with pytest.raises(InvalidArgument):
-            await db.cancel_where("t", start="never", period=(period := CancelPeriod()))
-        result = await db.restore_cancelled("t", since=period.since_ms, until=period.until_ms)
-        assert result == RestoreResult()
+async def test_the_period_of_a_refused_cancel_restores_nothing(db):
+    await publish(db, "a")
+    await db.cancel("t", "a")
+    with pytest.raises(InvalidArgument):
+        await db.cancel_where("t", start="never", period=(period := CancelPeriod()))
+    result = await db.restore_cancelled("t", since=period.since_ms, until=period.until_ms)
+    assert result == RestoreResult()
 
 
-async def test_a_reversed_period_is_refused(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        with pytest.raises(InvalidArgument, match="ends before it begins"):
-            await db.restore_cancelled("t", since=START_MS + 1, until=START_MS)
+async def test_a_reversed_period_is_refused(db):
+    with pytest.raises(InvalidArgument, match="ends before it begins"):
+        await db.restore_cancelled("t", since=START_MS + 1, until=START_MS)
 
 
 async def test_protection_covers_a_topics_dead_letters(autojump_clock):
@@ -93,66 +95,61 @@ async def test_protection_covers_a_topics_dead_letters(autojump_clock):
 
 
 @pytest.mark.parametrize("only", [{"key": "ann"}, {"end": FAR_MS}, {"start": 0, "end": FAR_MS}])
-async def test_a_filter_selects_among_the_cancelled(autojump_clock, only):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "a", key="ann", at=FAR_MS - 1)
-        await publish(db, "b", key="bob")
-        await db.cancel_where("t")
-        assert await db.restore_cancelled("t", **only) == RestoreResult(restored=1)
-        assert await pending(db) == ["a"]
+async def test_a_filter_selects_among_the_cancelled(db, only):
+    await publish(db, "a", key="ann", at=FAR_MS - 1)
+    await publish(db, "b", key="bob")
+    await db.cancel_where("t")
+    assert await db.restore_cancelled("t", **only) == RestoreResult(restored=1)
+    assert await pending(db) == ["a"]
 
 
-async def test_what_cannot_be_restored_is_counted_and_left_alone(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "replaced", "reused")
-        await publish(db, "replaced", replace=True, at=FAR_MS + 1)
-        await publish(db, "erased", key="ann")
-        await publish(db, "expired", at=START_MS + 5000, expires_at=START_MS + 6000)
-        await db.cancel_where("t")
-        await publish(db, "reused", replace=True, at=None)
-        await db.erase("t", key="ann")
-        await trio.sleep(7)
-        left = {"replaced": 1, "id_in_use": 1, "erased": 1, "expired": 1}
-        assert await db.restore_cancelled("t") == RestoreResult(restored=1, **left)
-        assert [event.schedule_ts async for event in db.pending("t")] == [FAR_MS + 1]
+async def test_what_cannot_be_restored_is_counted_and_left_alone(db):
+    await publish(db, "replaced", "reused")
+    await publish(db, "replaced", replace=True, at=FAR_MS + 1)
+    await publish(db, "erased", key="ann")
+    await publish(db, "expired", at=START_MS + 5000, expires_at=START_MS + 6000)
+    await db.cancel_where("t")
+    await publish(db, "reused", replace=True, at=None)
+    await db.erase("t", key="ann")
+    await trio.sleep(7)
+    left = {"replaced": 1, "id_in_use": 1, "erased": 1, "expired": 1}
+    assert await db.restore_cancelled("t") == RestoreResult(restored=1, **left)
+    assert [event.schedule_ts async for event in db.pending("t")] == [FAR_MS + 1]
 
 
-async def test_neither_a_dry_run_nor_a_repeat_changes_anything(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "a")
-        await db.cancel("t", "a")
-        assert await db.restore_cancelled("t", dry_run=True) == RestoreResult(restored=1)
-        assert await pending(db) == []
+async def test_neither_a_dry_run_nor_a_repeat_changes_anything(db):
+    await publish(db, "a")
+    await db.cancel("t", "a")
+    assert await db.restore_cancelled("t", dry_run=True) == RestoreResult(restored=1)
+    assert await pending(db) == []
+    await db.restore_cancelled("t")
+    assert await db.restore_cancelled("t") == RestoreResult(id_in_use=1)
+    assert await pending(db) == ["a"]
+
+
+async def test_concurrent_restores_store_an_event_once(db):
+    await publish(db, "a")
+    await db.cancel("t", "a")
+    async with trio.open_nursery() as nursery:
+        for _ in range(4):
+            nursery.start_soon(db.restore_cancelled, "t")
+    assert await pending(db) == ["a"]
+
+
+async def test_overdue_events_need_a_choice(db):
+    await publish(db, "far")
+    await publish(db, "soon", at=START_MS + 5000)
+    await db.cancel_where("t")
+    await trio.sleep(6)
+    with pytest.raises(Conflict, match="1 of the 2 events are overdue"):
         await db.restore_cancelled("t")
-        assert await db.restore_cancelled("t") == RestoreResult(id_in_use=1)
-        assert await pending(db) == ["a"]
-
-
-async def test_concurrent_restores_store_an_event_once(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "a")
-        await db.cancel("t", "a")
-        async with trio.open_nursery() as nursery:
-            for _ in range(4):
-                nursery.start_soon(db.restore_cancelled, "t")
-        assert await pending(db) == ["a"]
-
-
-async def test_overdue_events_need_a_choice(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "far")
-        await publish(db, "soon", at=START_MS + 5000)
-        await db.cancel_where("t")
-        await trio.sleep(6)
-        with pytest.raises(Conflict, match="1 of the 2 events are overdue"):
-            await db.restore_cancelled("t")
-        with pytest.raises(InvalidArgument, match='"deliver" or "skip"'):
-            await db.restore_cancelled("t", overdue=True)
-        assert await pending(db) == []
-        assert await db.restore_cancelled("t", overdue="skip") == RestoreResult(1, overdue=1)
-        assert await db.restore_cancelled("t", overdue="deliver") == RestoreResult(1, id_in_use=1)
-        event = await db.get("t", "soon")
-        assert (event.state, event.schedule_ts) == ("fired", START_MS + 5000)
+    with pytest.raises(InvalidArgument, match='"deliver" or "skip"'):
+        await db.restore_cancelled("t", overdue=True)
+    assert await pending(db) == []
+    assert await db.restore_cancelled("t", overdue="skip") == RestoreResult(1, overdue=1)
+    assert await db.restore_cancelled("t", overdue="deliver") == RestoreResult(1, id_in_use=1)
+    event = await db.get("t", "soon")
+    assert (event.state, event.schedule_ts) == ("fired", START_MS + 5000)
 
 
 async def test_a_cancel_before_the_dedup_window_is_forgotten(autojump_clock):
@@ -178,14 +175,13 @@ async def test_retention_keeps_what_can_be_restored_and_reports_what_it_cut_off(
         assert result.searched_from > START_MS
 
 
-async def test_an_occurrence_of_a_changed_schedule_is_not_restored(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await db.schedules.put("tick", "t", b"", every=4)
-        await trio.sleep(1)
-        await db.schedules.pause("tick")
-        result = await db.restore_cancelled("t")
-        assert result == RestoreResult(replaced=result.replaced)
-        assert result.replaced
+async def test_an_occurrence_of_a_changed_schedule_is_not_restored(db):
+    await db.schedules.put("tick", "t", b"", every=4)
+    await trio.sleep(1)
+    await db.schedules.pause("tick")
+    result = await db.restore_cancelled("t")
+    assert result == RestoreResult(replaced=result.replaced)
+    assert result.replaced
 
 
 @pytest.mark.parametrize(("module", "limit"), [(cancel_scan, "_ROWS"), (restoring, "_PAGE_BYTES")])
@@ -222,14 +218,13 @@ async def test_a_replay_by_cancel_time_resumes_after_any_event(autojump_clock):
         assert [one["cancelled_ts"] for one in listed] == [one.cancelled_ts for one in events]
 
 
-async def test_a_replay_follows_new_cancels(autojump_clock):
-    async with topic(autojump_clock) as (_, db):
-        await publish(db, "a", "b")
-        replay = db.replay("t", by="cancelled", follow=True)
-        for name in "ab":
-            await db.cancel("t", name)
-            assert (await anext(replay)).message_id == name
-        await replay.aclose()
+async def test_a_replay_follows_new_cancels(db):
+    await publish(db, "a", "b")
+    replay = db.replay("t", by="cancelled", follow=True)
+    for name in "ab":
+        await db.cancel("t", name)
+        assert (await anext(replay)).message_id == name
+    await replay.aclose()
 
 
 async def test_a_node_of_the_previous_release_refuses_clearly(autojump_clock):

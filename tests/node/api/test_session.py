@@ -14,7 +14,6 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.limits import MAX_KEY_BYTES, MAX_TIME_MS
 from tests.node.metadata.test_feature_level import mixed
-from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker, topic_broker
 from tests.support.raw_client import event
 
@@ -70,26 +69,24 @@ async def test_event_operations_on_a_standalone_node(autojump_clock):
         await check_event_operations(session, 0)
 
 
-async def test_local_and_forwarded_operations_give_the_same_results(autojump_clock):
-    async with cluster(autojump_clock) as nodes:
-        topic = await nodes.topic(max_pending=3)
-        await check_event_operations(session_on(nodes[topic.leaders[0]]), 0)
-        await check_event_operations(session_not_on(nodes, topic.leaders[1]), 1)
+async def test_local_and_forwarded_operations_give_the_same_results(nodes):
+    topic = await nodes.topic(max_pending=3)
+    await check_event_operations(session_on(nodes[topic.leaders[0]]), 0)
+    await check_event_operations(session_not_on(nodes, topic.leaders[1]), 1)
 
 
-async def test_a_forwarded_publish_can_be_retried_after_a_failover(autojump_clock):
-    async with cluster(autojump_clock) as nodes:
-        leader = (await nodes.topic()).leaders[0]
-        session = session_not_on(nodes, leader)
-        await session.publish("t", 0, batch("a"))
-        await nodes[leader].kill()
-        with pytest.raises(ChronosError) as failure:
-            await session.publish("t", 0, batch("a", "b"))
-        assert failure.value.retryable
-        await nodes.wait_for_leaders()
-        await trio.sleep(1)
-        result = await session.publish("t", 0, batch("a", "b"))
-        assert result == PublishResult([0, 1], [True, False], ["pending", None])
+async def test_a_forwarded_publish_can_be_retried_after_a_failover(nodes):
+    leader = (await nodes.topic()).leaders[0]
+    session = session_not_on(nodes, leader)
+    await session.publish("t", 0, batch("a"))
+    await nodes[leader].kill()
+    with pytest.raises(ChronosError) as failure:
+        await session.publish("t", 0, batch("a", "b"))
+    assert failure.value.retryable
+    await nodes.wait_for_leaders()
+    await trio.sleep(1)
+    result = await session.publish("t", 0, batch("a", "b"))
+    assert result == PublishResult([0, 1], [True, False], ["pending", None])
 
 
 async def test_only_changes_are_forwarded_before_the_upgrade_is_finalized(autojump_clock):
@@ -104,20 +101,19 @@ async def test_only_changes_are_forwarded_before_the_upgrade_is_finalized(autoju
         assert await session.cancel("t", 0, b"a") == "cancelled"
 
 
-async def test_arguments_are_checked_against_the_protocol_bounds(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, _):
-        session = session_on(node)
-        for argument, call in {
-            "partition": lambda: session.publish("t", -1, batch("a")),
-            "acks": lambda: session.publish("t", 0, batch("a"), acks=3),
-            "message_id": lambda: session.get("t", 0, b""),
-            "due_ms": lambda: session.reschedule("t", 0, b"a", -(2**70)),
-            "name": lambda: session.create_topic("a b", 1, {}),
-            "limit": lambda: session.on_leader(m.ListPending(0, "t", 0, 0, 1, None, None, limit=0)),
-            "request": lambda: session.subscribe(m.Subscribe(0, 1, "t", "g", "odd", "latest", 1)),
-        }.items():
-            with pytest.raises(InvalidArgument, match=f"invalid {argument}:"):
-                await call()
+async def test_arguments_are_checked_against_the_protocol_bounds(node):
+    session = session_on(node)
+    for argument, call in {
+        "partition": lambda: session.publish("t", -1, batch("a")),
+        "acks": lambda: session.publish("t", 0, batch("a"), acks=3),
+        "message_id": lambda: session.get("t", 0, b""),
+        "due_ms": lambda: session.reschedule("t", 0, b"a", -(2**70)),
+        "name": lambda: session.create_topic("a b", 1, {}),
+        "limit": lambda: session.on_leader(m.ListPending(0, "t", 0, 0, 1, None, None, limit=0)),
+        "request": lambda: session.subscribe(m.Subscribe(0, 1, "t", "g", "odd", "latest", 1)),
+    }.items():
+        with pytest.raises(InvalidArgument, match=f"invalid {argument}:"):
+            await call()
 
 
 async def test_streams_write_to_the_sink_until_the_session_closes(autojump_clock):

@@ -22,52 +22,49 @@ async def stop_slowly(node: Broker, seconds: float) -> None:
         node.threads.delay_s = float
 
 
-async def test_shutdown_completes_queued_publishes_and_notifies_clients(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        node.threads.delay_s = lambda: 0.5
-        request = await client.publish_later(event("a", START_MS + 10_000))
-        await client.drain(1)
-        await node.stop()
-        assert await client.reply(request) == m.Published(request, 0)
-        assert "shutting down" in await client.closed()
-        node.threads.delay_s = float
-        await node.start()
-        await client.reconnect()
-        assert (await client.get("a")).state == "pending"
+async def test_shutdown_completes_queued_publishes_and_notifies_clients(node, client) -> None:
+    node.threads.delay_s = lambda: 0.5
+    request = await client.publish_later(event("a", START_MS + 10_000))
+    await client.drain(1)
+    await node.stop()
+    assert await client.reply(request) == m.Published(request, 0)
+    assert "shutting down" in await client.closed()
+    node.threads.delay_s = float
+    await node.start()
+    await client.reconnect()
+    assert (await client.get("a")).state == "pending"
 
 
-async def test_shutdown_time_is_bounded_when_the_disk_hangs(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS + 60_000))
-        before_ms = node.now_ms
-        await stop_slowly(node, 4.0)
-        assert node.now_ms - before_ms <= 16_000
-        await node.start()
-        await client.reconnect()
-        assert (await client.get("a")).state == "pending"
+async def test_shutdown_time_is_bounded_when_the_disk_hangs(node, client) -> None:
+    await client.publish(event("a", START_MS + 60_000))
+    before_ms = node.now_ms
+    await stop_slowly(node, 4.0)
+    assert node.now_ms - before_ms <= 16_000
+    await node.start()
+    await client.reconnect()
+    assert (await client.get("a")).state == "pending"
 
 
-async def test_new_requests_are_rejected_during_shutdown(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"))
-        await client.subscribe()
-        got = await client.next_event()
-        other = await node.connect()
-        async with trio.open_nursery() as nursery:
-            with node.threads.held("sync"):
-                nursery.start_soon(node.stop)
-                await node.wait(1)
-                with pytest.raises(Overloaded, match="shutting down"):
-                    await other.publish(event("b"))
-                with pytest.raises(Overloaded, match="stopping"):
-                    await other.create_topic("u")
-                with pytest.raises(Overloaded):
-                    await client.ack(got)
-        await node.start()
-        await client.reconnect()
-        assert not await client.create_topic("t")
-        await client.subscribe()
-        assert (await client.next_event()).message_id == "a"
+async def test_new_requests_are_rejected_during_shutdown(node, client) -> None:
+    await client.publish(event("a"))
+    await client.subscribe()
+    got = await client.next_event()
+    other = await node.connect()
+    async with trio.open_nursery() as nursery:
+        with node.threads.held("sync"):
+            nursery.start_soon(node.stop)
+            await node.wait(1)
+            with pytest.raises(Overloaded, match="shutting down"):
+                await other.publish(event("b"))
+            with pytest.raises(Overloaded, match="stopping"):
+                await other.create_topic("u")
+            with pytest.raises(Overloaded):
+                await client.ack(got)
+    await node.start()
+    await client.reconnect()
+    assert not await client.create_topic("t")
+    await client.subscribe()
+    assert (await client.next_event()).message_id == "a"
 
 
 async def test_a_delivery_lease_can_expire_during_shutdown(clock: MockClock) -> None:

@@ -119,71 +119,68 @@ async def test_nodes_restored_from_different_backups_form_no_cluster(autojump_cl
         assert nodes.running == []
 
 
-async def test_a_recovered_node_serves_expels_old_members_and_grows_again(autojump_clock):
-    async with cluster(autojump_clock) as nodes:
-        expected = await lose_cluster(nodes)
-        plan = recover_node(nodes["n1"])
-        assert plan.removed == ["n2", "n3"]
-        absent = [one.id.topic for one in plan.partitions if one.condition is Condition.ABSENT]
-        assert absent == ["single", "single"]
-        await nodes["n1"].start()
-        for name in plan.removed:
-            nodes[name].launch()
-        for name in plan.removed:
-            assert isinstance((await nodes[name].failure())[0], RemovedFromCluster)
-        async with nodes.library() as db:
-            assert await drain(db) == []
-            await publish(db, "new", topic="single")
-            await db.create_topic("t", 3)
-            await join(nodes, db, "n4")
-            await join(nodes, db, "n5")
-            await trio.sleep(12)
-            await nodes["n1"].kill()
-            assert await pending(db) == expected
+async def test_a_recovered_node_serves_expels_old_members_and_grows_again(nodes):
+    expected = await lose_cluster(nodes)
+    plan = recover_node(nodes["n1"])
+    assert plan.removed == ["n2", "n3"]
+    absent = [one.id.topic for one in plan.partitions if one.condition is Condition.ABSENT]
+    assert absent == ["single", "single"]
+    await nodes["n1"].start()
+    for name in plan.removed:
+        nodes[name].launch()
+    for name in plan.removed:
+        assert isinstance((await nodes[name].failure())[0], RemovedFromCluster)
+    async with nodes.library() as db:
+        assert await drain(db) == []
+        await publish(db, "new", topic="single")
+        await db.create_topic("t", 3)
+        await join(nodes, db, "n4")
+        await join(nodes, db, "n5")
+        await trio.sleep(12)
+        await nodes["n1"].kill()
+        assert await pending(db) == expected
 
 
-async def test_a_survivor_that_lost_a_log_serves_the_rest(autojump_clock):
-    async with cluster(autojump_clock) as nodes:
-        expected = await lose_cluster(nodes)
-        node, directory = nodes["n1"], f"{DATA_DIR}/partitions/1-0"
-        empty_journal(node.disk)
-        node.disk.damage(f"{directory}/{0:020d}.log", 70, b"~")
-        with pytest.raises(BackupError, match=f"move {directory} away"):
-            recover_node(node)
-        node.disk.rename(directory, f"{directory}.given-up")
-        node.disk.resize(f"{DATA_DIR}/partitions/1-1/{0:020d}.log", 200)
-        found = [one.condition for one in recover_node(node).partitions if one.id.topic == "t"]
-        assert found[:2] == [Condition.ABSENT, Condition.INCOMPLETE]
-        await node.start()
-        async with nodes.library() as db:
-            assert set() < (await pending(db)).keys() < expected.keys()
-            await publish(db, "new")
+async def test_a_survivor_that_lost_a_log_serves_the_rest(nodes):
+    expected = await lose_cluster(nodes)
+    node, directory = nodes["n1"], f"{DATA_DIR}/partitions/1-0"
+    empty_journal(node.disk)
+    node.disk.damage(f"{directory}/{0:020d}.log", 70, b"~")
+    with pytest.raises(BackupError, match=f"move {directory} away"):
+        recover_node(node)
+    node.disk.rename(directory, f"{directory}.given-up")
+    node.disk.resize(f"{DATA_DIR}/partitions/1-1/{0:020d}.log", 200)
+    found = [one.condition for one in recover_node(node).partitions if one.id.topic == "t"]
+    assert found[:2] == [Condition.ABSENT, Condition.INCOMPLETE]
+    await node.start()
+    async with nodes.library() as db:
+        assert set() < (await pending(db)).keys() < expected.keys()
+        await publish(db, "new")
 
 
 @pytest.mark.soak
-async def test_recovery_survives_power_cuts(autojump_clock):
-    async with cluster(autojump_clock) as nodes:
-        expected = await lose_cluster(nodes)
-        node = nodes["n1"]
-        original = node.disk
-        for n in count(1, 3):
-            node.disk = original.copy()
-            node.views.discard()
-            with plan_recovery(node.environment(), DATA_DIR) as plan, suppress(OSError, LogFailed):
-                node.disk.cut_power_at(n)
-                recover(node.environment(), plan)
-            if node.disk.armed:
-                break
-            node.disk.crash(Random(n))
-            if node.disk.exists(f"{DATA_DIR}/{RECOVERING.name}"):
-                with pytest.raises(ConfigError, match="run it again"):
-                    await node.start()
-            recover_node(node)
-            await node.start()
-            async with nodes.library() as db:
-                assert await pending(db) == expected
-            await node.kill()
-        assert n > 10
+async def test_recovery_survives_power_cuts(nodes):
+    expected = await lose_cluster(nodes)
+    node = nodes["n1"]
+    original = node.disk
+    for n in count(1, 3):
+        node.disk = original.copy()
+        node.views.discard()
+        with plan_recovery(node.environment(), DATA_DIR) as plan, suppress(OSError, LogFailed):
+            node.disk.cut_power_at(n)
+            recover(node.environment(), plan)
+        if node.disk.armed:
+            break
+        node.disk.crash(Random(n))
+        if node.disk.exists(f"{DATA_DIR}/{RECOVERING.name}"):
+            with pytest.raises(ConfigError, match="run it again"):
+                await node.start()
+        recover_node(node)
+        await node.start()
+        async with nodes.library() as db:
+            assert await pending(db) == expected
+        await node.kill()
+    assert n > 10
 
 
 async def test_running_and_standalone_nodes_are_not_recovered(autojump_clock):

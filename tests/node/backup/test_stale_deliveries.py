@@ -98,18 +98,17 @@ async def test_accepting_a_loss_voids_receipts(clock):
         assert not await is_accepted(node, receipt)
 
 
-async def test_a_recovery_voids_receipts(clock):
-    async with cluster(clock) as nodes:
-        await nodes.topic("t", 1)
-        survivor = nodes["n1"]
-        receipt = await receipt_of_new_event(survivor)
-        await trio.sleep(1)
-        for node in nodes.running:
-            await node.kill()
-        with plan_recovery(survivor.environment(), DATA_DIR) as plan:
-            recover(survivor.environment(), plan)
-        await survivor.start()
-        assert not await is_accepted(survivor, receipt)
+async def test_a_recovery_voids_receipts(nodes):
+    await nodes.topic("t", 1)
+    survivor = nodes["n1"]
+    receipt = await receipt_of_new_event(survivor)
+    await trio.sleep(1)
+    for node in nodes.running:
+        await node.kill()
+    with plan_recovery(survivor.environment(), DATA_DIR) as plan:
+        recover(survivor.environment(), plan)
+    await survivor.start()
+    assert not await is_accepted(survivor, receipt)
 
 
 async def test_an_unclean_election_voids_receipts(clock):

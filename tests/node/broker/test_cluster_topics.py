@@ -44,58 +44,50 @@ async def publish(client: RawClient, info: TopicInfo, *ids: str) -> None:
     await client.publish(*map(event, ids), topic=info.name)
 
 
-async def test_a_topic_gets_three_replicas_and_every_node_names_its_leaders(
-    clock: MockClock,
-) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=6)
-        assert {frozenset(replicas) for replicas in info.replicas} == {frozenset(NAMES)}
-        leaders = [f"{leader}:9000" for leader in info.leaders]
-        replies = [await describe(node) for node in nodes.running]
-        for reply in replies:
-            assert reply.topic.leaders == leaders
-            assert sorted(reply.nodes) == [f"{name}:9000" for name in NAMES]
-            assert reply.topic.settings == {"replication": 3}
-        assert len({reply.version for reply in replies}) == 1
+async def test_a_topic_gets_three_replicas_and_every_node_names_its_leaders(nodes) -> None:
+    info = await nodes.topic(partitions=6)
+    assert {frozenset(replicas) for replicas in info.replicas} == {frozenset(NAMES)}
+    leaders = [f"{leader}:9000" for leader in info.leaders]
+    replies = [await describe(node) for node in nodes.running]
+    for reply in replies:
+        assert reply.topic.leaders == leaders
+        assert sorted(reply.nodes) == [f"{name}:9000" for name in NAMES]
+        assert reply.topic.settings == {"replication": 3}
+    assert len({reply.version for reply in replies}) == 1
 
 
 @pytest.mark.slow
-async def test_a_topic_is_usable_as_soon_as_it_is_created(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        for number in range(5):
-            name = f"t{number}"
-            client = await nodes.any.connect()
-            reply = await client.call(m.CreateTopic, name, 4, {})
-            for partition, leader in enumerate(reply.topic.leaders):
-                there = await nodes[leader.partition(":")[0]].connect()
-                await there.publish(event("a"), topic=name, partition=partition)
-                await there.close()
-            await client.close()
-
-
-async def test_a_node_that_does_not_lead_names_the_one_that_does(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=1)
-        client = await other_than(nodes, info.leaders[0]).connect()
-        with pytest.raises(NotLeader, match="is led by node") as caught:
-            await publish(client, info, "a")
-        assert caught.value.details == {"leader": f"{info.leaders[0]}:9000"}
-        assert caught.value.retryable
-        with pytest.raises(NotFound, match="there is no partition 1"):
-            await client.publish(event("a"), partition=1)
-
-
-async def test_impossible_replication_settings_are_rejected(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
+async def test_a_topic_is_usable_as_soon_as_it_is_created(nodes) -> None:
+    for number in range(5):
+        name = f"t{number}"
         client = await nodes.any.connect()
-        with pytest.raises(InvalidArgument, match="replication is 4, but 3 nodes are alive"):
-            await client.create_topic(replication=4)
-        with pytest.raises(
-            InvalidArgument, match="min_insync is 3, more than the number of replicas"
-        ):
-            await client.create_topic(replication=2, min_insync=3)
-        with pytest.raises(NotFound):
-            await client.call(m.DescribeTopic, "t")
+        reply = await client.call(m.CreateTopic, name, 4, {})
+        for partition, leader in enumerate(reply.topic.leaders):
+            there = await nodes[leader.partition(":")[0]].connect()
+            await there.publish(event("a"), topic=name, partition=partition)
+            await there.close()
+        await client.close()
+
+
+async def test_a_node_that_does_not_lead_names_the_one_that_does(nodes) -> None:
+    info = await nodes.topic(partitions=1)
+    client = await other_than(nodes, info.leaders[0]).connect()
+    with pytest.raises(NotLeader, match="is led by node") as caught:
+        await publish(client, info, "a")
+    assert caught.value.details == {"leader": f"{info.leaders[0]}:9000"}
+    assert caught.value.retryable
+    with pytest.raises(NotFound, match="there is no partition 1"):
+        await client.publish(event("a"), partition=1)
+
+
+async def test_impossible_replication_settings_are_rejected(nodes) -> None:
+    client = await nodes.any.connect()
+    with pytest.raises(InvalidArgument, match="replication is 4, but 3 nodes are alive"):
+        await client.create_topic(replication=4)
+    with pytest.raises(InvalidArgument, match="min_insync is 3, more than the number of replicas"):
+        await client.create_topic(replication=2, min_insync=3)
+    with pytest.raises(NotFound):
+        await client.call(m.DescribeTopic, "t")
 
 
 async def test_creating_an_identical_topic_succeeds_on_any_node(clock: MockClock) -> None:
@@ -109,68 +101,62 @@ async def test_creating_an_identical_topic_succeeds_on_any_node(clock: MockClock
         assert created == [True, False, False]
 
 
-async def test_clients_are_notified_of_leader_changes_only_for_topics_they_use(
-    clock: MockClock,
-) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic("t", partitions=1)
-        await nodes.topic("quiet", partitions=1)
-        [lost] = info.leaders
-        listener, stranger = [await other_than(nodes, lost).connect() for _ in range(2)]
-        await listener.call(m.DescribeTopic, "t")
-        await stranger.call(m.DescribeTopic, "quiet")
-        await nodes[lost].kill()
-        after = await nodes.wait_for_leaders("t")
-        for client in (listener, stranger):
-            await client.call(m.ListTopics)  # Earlier notifications have arrived by now.
-        assert "t" in listener.leader_changes
-        assert set(listener.leader_changes) == {"t"}
-        assert "t" not in stranger.leader_changes
-        reply = await listener.call(m.DescribeTopic, "t")
-        assert reply.topic.leaders == [f"{after.leaders[0]}:9000"]
+async def test_clients_are_notified_of_leader_changes_only_for_topics_they_use(nodes) -> None:
+    info = await nodes.topic("t", partitions=1)
+    await nodes.topic("quiet", partitions=1)
+    [lost] = info.leaders
+    listener, stranger = [await other_than(nodes, lost).connect() for _ in range(2)]
+    await listener.call(m.DescribeTopic, "t")
+    await stranger.call(m.DescribeTopic, "quiet")
+    await nodes[lost].kill()
+    after = await nodes.wait_for_leaders("t")
+    for client in (listener, stranger):
+        await client.call(m.ListTopics)  # Earlier notifications have arrived by now.
+    assert "t" in listener.leader_changes
+    assert set(listener.leader_changes) == {"t"}
+    assert "t" not in stranger.leader_changes
+    reply = await listener.call(m.DescribeTopic, "t")
+    assert reply.topic.leaders == [f"{after.leaders[0]}:9000"]
 
 
-async def test_a_deleted_topic_is_gone_from_every_disk(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=2)
-        client = await nodes[info.leaders[0]].connect()
-        await publish(client, info, "a", "b")
-        assert all(folders(node) == ["1-0", "1-1"] for node in nodes.running)
-        await client.call(m.DeleteTopic, "t")
-        for node in nodes.running:
-            await until_folders(node, [])
-        with pytest.raises(NotFound):
-            await client.call(m.DescribeTopic, "t")
+async def test_a_deleted_topic_is_gone_from_every_disk(nodes) -> None:
+    info = await nodes.topic(partitions=2)
+    client = await nodes[info.leaders[0]].connect()
+    await publish(client, info, "a", "b")
+    assert all(folders(node) == ["1-0", "1-1"] for node in nodes.running)
+    await client.call(m.DeleteTopic, "t")
+    for node in nodes.running:
+        await until_folders(node, [])
+    with pytest.raises(NotFound):
+        await client.call(m.DescribeTopic, "t")
 
 
-async def test_a_restarted_node_removes_topics_deleted_while_it_was_down(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=1)
-        away = other_than(nodes, *info.leaders)
-        await away.kill()
-        client = await nodes.any.connect()
-        await client.call(m.DeleteTopic, "t")
-        assert folders(away) == ["1-0"]
-        await away.start()
-        await until_folders(away, [])
+async def test_a_restarted_node_removes_topics_deleted_while_it_was_down(nodes) -> None:
+    info = await nodes.topic(partitions=1)
+    away = other_than(nodes, *info.leaders)
+    await away.kill()
+    client = await nodes.any.connect()
+    await client.call(m.DeleteTopic, "t")
+    assert folders(away) == ["1-0"]
+    await away.start()
+    await until_folders(away, [])
 
 
 @pytest.mark.slow
-async def test_lowering_replication_deletes_only_the_dropped_replicas(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=1)
-        client = await nodes[info.leaders[0]].connect()
-        await publish(client, info, "a", "b", "c")
-        await client.call(m.SetReplication, "t", 1)
-        with trio.fail_after(60):
-            while len(nodes.any.view.topics["t"].replicas[0]) > 1:
-                await nodes.any.mode.metadata.changed.wait()
-        [keeper] = nodes.any.view.topics["t"].replicas[0]
-        for node in nodes.running:
-            await until_folders(node, ["1-0"] if node.name == keeper else [])
-        await nodes.wait_for_leaders("t")
-        reader = await nodes[keeper].connect()
-        assert (await reader.get("b")).state in {"pending", "fired"}
+async def test_lowering_replication_deletes_only_the_dropped_replicas(nodes) -> None:
+    info = await nodes.topic(partitions=1)
+    client = await nodes[info.leaders[0]].connect()
+    await publish(client, info, "a", "b", "c")
+    await client.call(m.SetReplication, "t", 1)
+    with trio.fail_after(60):
+        while len(nodes.any.view.topics["t"].replicas[0]) > 1:
+            await nodes.any.mode.metadata.changed.wait()
+    [keeper] = nodes.any.view.topics["t"].replicas[0]
+    for node in nodes.running:
+        await until_folders(node, ["1-0"] if node.name == keeper else [])
+    await nodes.wait_for_leaders("t")
+    reader = await nodes[keeper].connect()
+    assert (await reader.get("b")).state in {"pending", "fired"}
 
 
 async def test_acks_all_waits_for_every_in_sync_replica(clock: MockClock) -> None:
@@ -194,26 +180,25 @@ def _publish(request: int, message_id: str, *, acks: int) -> m.Publish:
 
 
 async def test_a_node_stays_fenced_until_its_replicas_are_open(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """An election candidate must be able to report its log position."""
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=2)
-        node = nodes[info.leaders[0]]
-        await node.kill()
-        opens, hold = trio.Event(), ReplicaManager.hold
+    info = await nodes.topic(partitions=2)
+    node = nodes[info.leaders[0]]
+    await node.kill()
+    opens, hold = trio.Event(), ReplicaManager.hold
 
-        async def hold_later(*args: Any) -> None:
-            await opens.wait()
-            await hold(*args)
+    async def hold_later(*args: Any) -> None:
+        await opens.wait()
+        await hold(*args)
 
-        monkeypatch.setattr(ReplicaManager, "hold", hold_later)
-        node.launch()
-        await trio.sleep(10)
-        seen = nodes.any.view
-        assert seen.nodes[node.name].state is NodeState.FENCED
-        assert not {node.name, NO_LEADER} & {*seen.topics["t"].leaders}
-        opens.set()
-        await node.settled()
-        assert node.mode.may_lead()
-        assert nodes.any.view.nodes[node.name].state is NodeState.ALIVE
+    monkeypatch.setattr(ReplicaManager, "hold", hold_later)
+    node.launch()
+    await trio.sleep(10)
+    seen = nodes.any.view
+    assert seen.nodes[node.name].state is NodeState.FENCED
+    assert not {node.name, NO_LEADER} & {*seen.topics["t"].leaders}
+    opens.set()
+    await node.settled()
+    assert node.mode.may_lead()
+    assert nodes.any.view.nodes[node.name].state is NodeState.ALIVE

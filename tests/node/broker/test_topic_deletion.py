@@ -57,32 +57,30 @@ async def test_a_deleted_topic_is_not_found_and_leaves_nothing(clock: MockClock)
 
 
 @pytest.mark.parametrize("restart", [False, True], ids=["at once", "after a restart"])
-async def test_a_recreated_topic_starts_empty(clock: MockClock, restart: bool) -> None:
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await db.publish("t", b"old", message_id="a")
-        number = await client.subscribe()
-        await client.ack(await client.next_event())
-        await client.unsubscribe(number)
-        await db.delete_topic("t")
-        if restart:
-            await node.restart()
-            await client.reconnect()
-        await db.create_topic("t", partitions=3)
-        result = await db.publish("t", b"new", message_id="a")
-        assert (result.offset, result.duplicate) == (0, False)
-        await client.subscribe()
-        assert [d.payload for d in await client.drain(1000)] == [b"new"]
+async def test_a_recreated_topic_starts_empty(node, client, db, restart: bool) -> None:
+    await db.publish("t", b"old", message_id="a")
+    number = await client.subscribe()
+    await client.ack(await client.next_event())
+    await client.unsubscribe(number)
+    await db.delete_topic("t")
+    if restart:
+        await node.restart()
+        await client.reconnect()
+    await db.create_topic("t", partitions=3)
+    result = await db.publish("t", b"new", message_id="a")
+    assert (result.offset, result.duplicate) == (0, False)
+    await client.subscribe()
+    assert [d.payload for d in await client.drain(1000)] == [b"new"]
 
 
-async def test_a_topic_that_is_consumed_is_not_deleted(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        number = await client.subscribe("billing")
-        with pytest.raises(Conflict, match="group billing: stop the consumers"):
-            await db.delete_topic("t")
-        await client.publish(event("a"))
-        await client.ack(await client.next_event())
-        await client.unsubscribe(number)
+async def test_a_topic_that_is_consumed_is_not_deleted(client, db) -> None:
+    number = await client.subscribe("billing")
+    with pytest.raises(Conflict, match="group billing: stop the consumers"):
         await db.delete_topic("t")
+    await client.publish(event("a"))
+    await client.ack(await client.next_event())
+    await client.unsubscribe(number)
+    await db.delete_topic("t")
 
 
 @pytest.mark.parametrize("seed", range(0, 15, 2))
@@ -106,20 +104,19 @@ async def test_exactly_one_of_a_racing_join_and_deletion_succeeds(
         assert done == 1
 
 
-async def test_publishes_in_flight_during_a_deletion_get_a_response(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        operator = await node.connect()
-        with node.threads.held("_write"):
-            before = await client.publish_later(event("a"))
-            await client.drain(1)
-            await operator.post(m.DeleteTopic(1, "t"))
-            await operator.drain(1)
-            after = await client.publish_later(event("b"))
-            await client.drain(1)
-        await client.reply(before)
-        with pytest.raises(ChronosError):
-            await client.reply(after)
-        await operator.reply(1)
+async def test_publishes_in_flight_during_a_deletion_get_a_response(node, client) -> None:
+    operator = await node.connect()
+    with node.threads.held("_write"):
+        before = await client.publish_later(event("a"))
+        await client.drain(1)
+        await operator.post(m.DeleteTopic(1, "t"))
+        await operator.drain(1)
+        after = await client.publish_later(event("b"))
+        await client.drain(1)
+    await client.reply(before)
+    with pytest.raises(ChronosError):
+        await client.reply(after)
+    await operator.reply(1)
 
 
 async def test_deleting_a_topic_with_queued_dead_letters_does_not_block_others(
@@ -177,17 +174,16 @@ async def test_an_interrupted_deletion_is_finished_at_the_next_start(
         assert outcomes == {True, False}
 
 
-async def test_partition_directories_survive_the_loss_of_the_metadata(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await client.create_topic("u")
-        await client.publish(event("a"), topic="u")
-        await node.stop()
-        for name in node.disk.listdir(f"{DATA_DIR}/raft"):
-            node.disk.unlink(f"{DATA_DIR}/raft/{name}")
-        node.disk.mkdir(f"{DATA_DIR}/partitions/not-ours")
-        with pytest.raises(DataLost, match="the metadata in /data/raft ends"):
-            await node.start()
-        assert folders(node) == ["1-0", "2-0", "not-ours"]
+async def test_partition_directories_survive_the_loss_of_the_metadata(node, client) -> None:
+    await client.create_topic("u")
+    await client.publish(event("a"), topic="u")
+    await node.stop()
+    for name in node.disk.listdir(f"{DATA_DIR}/raft"):
+        node.disk.unlink(f"{DATA_DIR}/raft/{name}")
+    node.disk.mkdir(f"{DATA_DIR}/partitions/not-ours")
+    with pytest.raises(DataLost, match="the metadata in /data/raft ends"):
+        await node.start()
+    assert folders(node) == ["1-0", "2-0", "not-ours"]
 
 
 async def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(clock: MockClock) -> None:
@@ -213,14 +209,13 @@ async def test_a_topic_can_be_deleted_to_make_room_on_a_full_disk(clock: MockClo
         assert folders(node) == []
 
 
-async def test_logs_are_closed_off_the_event_loop(clock: MockClock) -> None:
+async def test_logs_are_closed_off_the_event_loop(node, client, db) -> None:
     """Closing needs fsyncs, so hundreds of partitions would stall the node for seconds."""
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.publish(event("a"))
-        async with trio.open_nursery() as nursery:
-            with node.threads.held("close"):
-                nursery.start_soon(db.delete_topic, "t")
-                await trio.sleep(1)
-                assert folders(node) == ["1-0"]
-                await db.ping()
-        assert folders(node) == []
+    await client.publish(event("a"))
+    async with trio.open_nursery() as nursery:
+        with node.threads.held("close"):
+            nursery.start_soon(db.delete_topic, "t")
+            await trio.sleep(1)
+            assert folders(node) == ["1-0"]
+            await db.ping()
+    assert folders(node) == []

@@ -72,54 +72,51 @@ def latecomer(nodes: Cluster, name: str, **settings: Any) -> Node:
 
 
 @pytest.mark.slow
-async def test_every_node_describes_the_same_cluster(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=4)
-        raft_leader = await nodes.raft_leader()
-        await trio.sleep(4)  # allows for a retried enrollment
-        for node in nodes.running:
-            found = (await state(node)).cluster
-            assert found.answered_by == node.name
-            assert found.leader == raft_leader.name
-            assert (found.partitions, found.leaderless, found.behind, found.moving) == (4, 0, 0, 0)
-            assert [one.name for one in found.nodes] == NAMES
-            for one in found.nodes:
-                assert (one.state, one.votes, one.reached, one.copies) == ("alive", True, True, 4)
-                assert (one.address, one.peer_address) == (f"{one.name}:9000", f"{one.name}:9001")
-                assert one.led == info.leaders.count(one.name)
-                assert one.silent_ms is not None
-                assert one.silent_ms < 1000
-                assert one.ahead_ms is not None
-                assert abs(one.ahead_ms) < 100
+async def test_every_node_describes_the_same_cluster(nodes) -> None:
+    info = await nodes.topic(partitions=4)
+    raft_leader = await nodes.raft_leader()
+    await trio.sleep(4)  # allows for a retried enrollment
+    for node in nodes.running:
+        found = (await state(node)).cluster
+        assert found.answered_by == node.name
+        assert found.leader == raft_leader.name
+        assert (found.partitions, found.leaderless, found.behind, found.moving) == (4, 0, 0, 0)
+        assert [one.name for one in found.nodes] == NAMES
+        for one in found.nodes:
+            assert (one.state, one.votes, one.reached, one.copies) == ("alive", True, True, 4)
+            assert (one.address, one.peer_address) == (f"{one.name}:9000", f"{one.name}:9001")
+            assert one.led == info.leaders.count(one.name)
+            assert one.silent_ms is not None
+            assert one.silent_ms < 1000
+            assert one.ahead_ms is not None
+            assert abs(one.ahead_ms) < 100
 
 
-async def test_every_node_reports_replica_placement_and_lag(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=2)
-        for node in nodes.running:
-            partitions = (await state(node, "t")).topic
-            assert [one.leader for one in partitions] == list(info.leaders)
-            for one in partitions:
-                assert {copy.node for copy in one.copies} == set(NAMES)
-                assert all(copy.in_sync and not copy.leaving for copy in one.copies)
-                assert [copy.lag_bytes for copy in one.copies] == [0, 0, 0]
-        with pytest.raises(NotFound, match="no topic 'x'"):
-            await state(nodes.any, "x")
+async def test_every_node_reports_replica_placement_and_lag(nodes) -> None:
+    info = await nodes.topic(partitions=2)
+    for node in nodes.running:
+        partitions = (await state(node, "t")).topic
+        assert [one.leader for one in partitions] == list(info.leaders)
+        for one in partitions:
+            assert {copy.node for copy in one.copies} == set(NAMES)
+            assert all(copy.in_sync and not copy.leaving for copy in one.copies)
+            assert [copy.lag_bytes for copy in one.copies] == [0, 0, 0]
+    with pytest.raises(NotFound, match="no topic 'x'"):
+        await state(nodes.any, "x")
 
 
 @pytest.mark.slow
-async def test_status_shows_a_dead_node_as_fenced(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await nodes.topic(partitions=3)
-        await nodes["n3"].kill()
-        await nodes.wait_for_leaders("t")
-        with trio.fail_after(30):
-            while (await state(nodes.any)).cluster.nodes[2].state != "fenced":  # noqa: ASYNC110
-                await trio.sleep(0.1)
-        found = (await state(nodes.any)).cluster
-        assert [node.reached for node in found.nodes] == [True, True, False]
-        assert found.nodes[2].led == 0
-        assert (found.leaderless, found.behind) == (0, 3)
+async def test_status_shows_a_dead_node_as_fenced(nodes) -> None:
+    await nodes.topic(partitions=3)
+    await nodes["n3"].kill()
+    await nodes.wait_for_leaders("t")
+    with trio.fail_after(30):
+        while (await state(nodes.any)).cluster.nodes[2].state != "fenced":  # noqa: ASYNC110
+            await trio.sleep(0.1)
+    found = (await state(nodes.any)).cluster
+    assert [node.reached for node in found.nodes] == [True, True, False]
+    assert found.nodes[2].led == 0
+    assert (found.leaderless, found.behind) == (0, 3)
 
 
 @pytest.mark.slow
@@ -212,16 +209,15 @@ async def test_a_node_registers_its_configured_rack(clock: MockClock) -> None:
         assert {node.rack for node in found.nodes} == {"west"}
 
 
-async def test_a_node_transfers_leadership_before_it_stops(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=6)
-        raft_leader = await nodes.raft_leader()
-        await raft_leader.stop()
-        view = nodes.any.view
-        assert raft_leader.name not in view.topics["t"].leaders
-        assert all(view.topics["t"].leaders)
-        assert view.topics["t"].replicas == info.replicas
-        assert (await nodes.raft_leader()).name != raft_leader.name
+async def test_a_node_transfers_leadership_before_it_stops(nodes) -> None:
+    info = await nodes.topic(partitions=6)
+    raft_leader = await nodes.raft_leader()
+    await raft_leader.stop()
+    view = nodes.any.view
+    assert raft_leader.name not in view.topics["t"].leaders
+    assert all(view.topics["t"].leaders)
+    assert view.topics["t"].replicas == info.replicas
+    assert (await nodes.raft_leader()).name != raft_leader.name
 
 
 async def test_partition_and_raft_leadership_can_be_transferred(clock: MockClock) -> None:
@@ -324,25 +320,24 @@ async def test_every_cluster_metric_is_documented(clock: MockClock) -> None:
     }
 
 
-async def test_metrics_report_replicas_and_leaderships(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=6)
-        raft_leader = await nodes.raft_leader()
-        await trio.sleep(1)  # The followers copy each leader's first record.
-        for node in nodes.running:
-            metrics = {one.name: one for one in await node.mode.metrics()}
-            led = info.leaders.count(node.name)
-            assert dict(metrics["copies"].samples) == {
-                ("leader",): led,
-                ("follower",): 6 - led,
-                ("opening",): 0,
-                ("damaged",): 0,
-            }
-            assert set(metrics["copy_lag_bytes"].labels) == {"topic", "partition", "node"}
-            assert [nbytes for _, nbytes in metrics["copy_lag_bytes"].samples] == [0] * 2 * led
-            values = {name: one.samples[0][1] for name, one in metrics.items() if not one.labels}
-            assert values["copies_in_sync"] == values["copies_wanted"] == 3 * led
-            assert values["metadata_leads"] == (node is raft_leader)
-            assert values["leaderships"] == led
-            assert (values["peers"], values["peers_up"], values["lease_held"]) == (2, 2, 1)
-            assert (values["partitions_behind"], values["partitions_leaderless"]) == (0, 0)
+async def test_metrics_report_replicas_and_leaderships(nodes) -> None:
+    info = await nodes.topic(partitions=6)
+    raft_leader = await nodes.raft_leader()
+    await trio.sleep(1)  # The followers copy each leader's first record.
+    for node in nodes.running:
+        metrics = {one.name: one for one in await node.mode.metrics()}
+        led = info.leaders.count(node.name)
+        assert dict(metrics["copies"].samples) == {
+            ("leader",): led,
+            ("follower",): 6 - led,
+            ("opening",): 0,
+            ("damaged",): 0,
+        }
+        assert set(metrics["copy_lag_bytes"].labels) == {"topic", "partition", "node"}
+        assert [nbytes for _, nbytes in metrics["copy_lag_bytes"].samples] == [0] * 2 * led
+        values = {name: one.samples[0][1] for name, one in metrics.items() if not one.labels}
+        assert values["copies_in_sync"] == values["copies_wanted"] == 3 * led
+        assert values["metadata_leads"] == (node is raft_leader)
+        assert values["leaderships"] == led
+        assert (values["peers"], values["peers_up"], values["lease_held"]) == (2, 2, 1)
+        assert (values["partitions_behind"], values["partitions_leaderless"]) == (0, 0)

@@ -9,7 +9,6 @@ from chronosdb.node.api.access import Credentials
 from chronosdb.wire.errors import NotLeader
 from tests.node.health.test_problems import problems
 from tests.support.in_cluster import cluster
-from tests.support.in_process import topic_broker
 from tests.support.raw_client import event
 from tests.support.sick_disks import sick_disks
 from tests.support.soak import soak_after
@@ -58,18 +57,17 @@ async def test_a_leader_with_a_sick_disk_steps_aside_until_it_recovers(clock, di
         assert (await ready(sick))[0] == 200
 
 
-async def test_requests_that_wait_for_a_hung_disk_are_sent_to_the_new_leader(clock, disks):
-    async with cluster(clock) as nodes:
-        sick = nodes[(await nodes.topic(partitions=1)).leaders[0]]
-        client = await sick.connect()
-        await client.publish(event("before"))
-        disks.slow(sick, inf, 8)
-        writing = await client.publish_later(event("writing"))
-        await trio.sleep(0.1)
-        queued = await client.publish_later(event("queued"))
-        for request in (writing, queued):
-            with trio.fail_after(5), pytest.raises(NotLeader):
-                await client.reply(request)
+async def test_requests_that_wait_for_a_hung_disk_are_sent_to_the_new_leader(nodes, disks):
+    sick = nodes[(await nodes.topic(partitions=1)).leaders[0]]
+    client = await sick.connect()
+    await client.publish(event("before"))
+    disks.slow(sick, inf, 8)
+    writing = await client.publish_later(event("writing"))
+    await trio.sleep(0.1)
+    queued = await client.publish_later(event("queued"))
+    for request in (writing, queued):
+        with trio.fail_after(5), pytest.raises(NotLeader):
+            await client.reply(request)
 
 
 @pytest.mark.parametrize("sync_s", soak_after(1, [3, 0.02, 0.4]))
@@ -102,47 +100,44 @@ async def test_a_slow_leader_stays_if_no_other_could_be_elected(clock, disks):
         assert well.view.topics["t"].epochs == before.epochs
 
 
-async def test_a_standalone_node_reports_a_hung_write_and_confirms_nothing(clock, disks):
-    async with topic_broker(clock) as (node, client):
-        disks.slow(node, inf, 8)
-        began_s = trio.current_time()
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(client.create_topic, "new", 1)
-            await trio.sleep(6)
-            assert "has not returned for 6 s" in (await problems(node))["disk_stalled"].message
-            assert await ready(node) == (503, b"DISK STALLED")
-            assert "new" not in node.node.mode.metadata.view.topics
-        assert trio.current_time() >= began_s + 8
-        assert not await problems(node)
-        assert await ready(node) == (200, b"READY")
-
-
-async def test_a_raft_entry_commits_only_once_a_followers_disk_has_it(clock, disks):
-    async with cluster(clock) as nodes:
-        leader = await nodes.raft_leader()
-        for node in nodes.running:
-            if node is not leader:
-                disks.slow(node, inf, 2)
-        began_s = trio.current_time()
-        await leader.mode.metadata.read()
-        assert trio.current_time() >= began_s + 2
-
-
-async def test_a_node_that_keeps_failing_waits_longer_each_time(clock):
-    async with cluster(clock) as nodes:
-        flaky = nodes[(await nodes.topic(partitions=1)).leaders[0]]
-        well = next(node for node in nodes.running if node is not flaky)
-        await well.mode.metadata.transfer(well.name)
-        await flaky.restart()  # An announced stop is no failure.
+async def test_a_standalone_node_reports_a_hung_write_and_confirms_nothing(node, client, disks):
+    disks.slow(node, inf, 8)
+    began_s = trio.current_time()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(client.create_topic, "new", 1)
         await trio.sleep(6)
-        for delay_s in (5, 15):
-            await flaky.kill()
-            await trio.sleep(2)
-            await flaky.start()
-            await trio.sleep(delay_s - 2)
-            assert flaky.name not in leaders(well)
-            named = [one.node for one in (await problems(flaky)).values()]
-            assert named == ([flaky.name] if delay_s > 5 else [])
-            await trio.sleep(3)
-            assert leaders(well)[1] == flaky.name
-        assert not await problems(well)
+        assert "has not returned for 6 s" in (await problems(node))["disk_stalled"].message
+        assert await ready(node) == (503, b"DISK STALLED")
+        assert "new" not in node.node.mode.metadata.view.topics
+    assert trio.current_time() >= began_s + 8
+    assert not await problems(node)
+    assert await ready(node) == (200, b"READY")
+
+
+async def test_a_raft_entry_commits_only_once_a_followers_disk_has_it(nodes, disks):
+    leader = await nodes.raft_leader()
+    for node in nodes.running:
+        if node is not leader:
+            disks.slow(node, inf, 2)
+    began_s = trio.current_time()
+    await leader.mode.metadata.read()
+    assert trio.current_time() >= began_s + 2
+
+
+async def test_a_node_that_keeps_failing_waits_longer_each_time(nodes):
+    flaky = nodes[(await nodes.topic(partitions=1)).leaders[0]]
+    well = next(node for node in nodes.running if node is not flaky)
+    await well.mode.metadata.transfer(well.name)
+    await flaky.restart()  # An announced stop is no failure.
+    await trio.sleep(6)
+    for delay_s in (5, 15):
+        await flaky.kill()
+        await trio.sleep(2)
+        await flaky.start()
+        await trio.sleep(delay_s - 2)
+        assert flaky.name not in leaders(well)
+        named = [one.node for one in (await problems(flaky)).values()]
+        assert named == ([flaky.name] if delay_s > 5 else [])
+        await trio.sleep(3)
+        assert leaders(well)[1] == flaky.name
+    assert not await problems(well)

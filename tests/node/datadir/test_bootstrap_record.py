@@ -34,8 +34,7 @@ def _write(
     )
 
 
-def test_the_record_is_written_once_and_survives_a_power_cut() -> None:
-    disk = MemoryDisk()
+def test_the_record_is_written_once_and_survives_a_power_cut(disk) -> None:
     written = _write(disk, peers={"b": "b:1"})
     disk.crash()
     assert read_bootstrap_record(disk, "/d/charter") == written
@@ -51,15 +50,15 @@ def test_each_directory_gets_its_own_id() -> None:
     ("peers", "joins", "says"),
     [({"a": "x:1"}, False, "its own peer"), ({}, True, "needs the address of an existing node")],
 )
-def test_an_invalid_record_is_not_written(peers: dict[str, str], joins: bool, says: str) -> None:
-    disk = MemoryDisk()
+def test_an_invalid_record_is_not_written(
+    disk, peers: dict[str, str], joins: bool, says: str
+) -> None:
     with pytest.raises(ConfigError, match=says):
         _write(disk, peers=peers, joins=joins)
     assert read_bootstrap_record(disk, "/d/charter") is None
 
 
-def test_the_peer_list_survives_a_power_cut() -> None:
-    disk = MemoryDisk()
+def test_the_peer_list_survives_a_power_cut(disk) -> None:
     disk.mkdir("/d")
     assert read_peer_list(disk, "/d/roster") == {}
     members = {"b": PeerInfo("b:1", "x"), "c": PeerInfo("c:1", "y", removed=True)}
@@ -85,8 +84,7 @@ def test_the_metadata_overrides_the_stored_peer_list() -> None:
 @pytest.mark.parametrize(
     "data", [b"", b"{}", b"\xff", b'{"format": 9}', b'{"format": 9, "members": {}}']
 )
-def test_a_corrupt_record_or_peer_list_is_rejected(data: bytes) -> None:
-    disk = MemoryDisk()
+def test_a_corrupt_record_or_peer_list_is_rejected(disk, data: bytes) -> None:
     disk.mkdir("/d")
     disk.write_file_atomic("/d/file", data)
     for read in (read_bootstrap_record, read_peer_list):

@@ -196,13 +196,10 @@ def batch_with(at: int, value: bytes) -> bytes:
     ],
     ids=repr,
 )
-async def test_a_batch_with_inconsistent_columns_is_rejected(
-    clock: MockClock, batch: bytes
-) -> None:
-    async with topic_broker(clock) as (_, client):
-        with pytest.raises((ProtocolError, InvalidArgument)):
-            await client.call(m.Publish, "t", 0, memoryview(batch))
-        assert (await client.publish(event("b", START_MS + 10**6))).first_offset == 0
+async def test_a_batch_with_inconsistent_columns_is_rejected(client, batch: bytes) -> None:
+    with pytest.raises((ProtocolError, InvalidArgument)):
+        await client.call(m.Publish, "t", 0, memoryview(batch))
+    assert (await client.publish(event("b", START_MS + 10**6))).first_offset == 0
 
 
 @pytest.mark.parametrize(
@@ -217,30 +214,28 @@ async def test_a_batch_with_inconsistent_columns_is_rejected(
     ],
     ids=lambda v: v if isinstance(v, str) else "",
 )
-async def test_a_limit_error_names_the_field(clock: MockClock, row: object, expected: str) -> None:
-    async with topic_broker(clock) as (_, client):
-        with pytest.raises(InvalidArgument, match=expected):
-            await client.publish(row)  # type: ignore[arg-type]
+async def test_a_limit_error_names_the_field(client, row: object, expected: str) -> None:
+    with pytest.raises(InvalidArgument, match=expected):
+        await client.publish(row)  # type: ignore[arg-type]
 
 
-async def test_invalid_acks_have_no_effect(clock: MockClock) -> None:
-    async with topic_broker(clock) as (_, client):
-        number = await client.subscribe()
-        for runs in ([(0, 2**62)], [(2**62, 2**63 - 1)], [(5, 6), (5, 6), (0, 9)]):
-            packed = b"".join(struct.pack("<qq", *run) for run in runs)
-            await client.call(m.Ack, number, 0, memoryview(packed))
-        for raw in (
-            bytes(8),
-            struct.pack("<qq", 5, 5),
-            struct.pack("<qq", -1, 5),
-            bytes(16) * 20_000,
-        ):
-            with pytest.raises(ChronosError):
-                await client.call(m.Ack, number, 0, memoryview(raw))
-        with pytest.raises(NotFound):
-            await client.call(m.Ack, number, 7, memoryview(struct.pack("<qq", 0, 1)))
-        await client.publish(event("not acked before it was there"))
-        assert (await client.next_event()).position == 0
+async def test_invalid_acks_have_no_effect(client) -> None:
+    number = await client.subscribe()
+    for runs in ([(0, 2**62)], [(2**62, 2**63 - 1)], [(5, 6), (5, 6), (0, 9)]):
+        packed = b"".join(struct.pack("<qq", *run) for run in runs)
+        await client.call(m.Ack, number, 0, memoryview(packed))
+    for raw in (
+        bytes(8),
+        struct.pack("<qq", 5, 5),
+        struct.pack("<qq", -1, 5),
+        bytes(16) * 20_000,
+    ):
+        with pytest.raises(ChronosError):
+            await client.call(m.Ack, number, 0, memoryview(raw))
+    with pytest.raises(NotFound):
+        await client.call(m.Ack, number, 7, memoryview(struct.pack("<qq", 0, 1)))
+    await client.publish(event("not acked before it was there"))
+    assert (await client.next_event()).position == 0
 
 
 @pytest.mark.slow

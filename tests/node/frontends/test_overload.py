@@ -73,14 +73,13 @@ async def test_unread_deliveries_are_bounded_regardless_of_credit(
         assert len(await quick.events(1000)) == 1000
 
 
-async def test_large_deliveries_are_bounded_in_bytes(clock: MockClock, gauge: Gauge) -> None:
-    async with topic_broker(clock) as (_, client):
-        for i in range(40):
-            await client.publish(event(f"e{i}", payload=b"x" * MIB))
-        await client.subscribe(credit=1000)
-        got = await client.events(40)
-        assert [(d.position, d.attempt) for d in got] == [(i, 1) for i in range(40)]
-        assert gauge.most < 5.1 * MIB
+async def test_large_deliveries_are_bounded_in_bytes(client, gauge: Gauge) -> None:
+    for i in range(40):
+        await client.publish(event(f"e{i}", payload=b"x" * MIB))
+    await client.subscribe(credit=1000)
+    got = await client.events(40)
+    assert [(d.position, d.attempt) for d in got] == [(i, 1) for i in range(40)]
+    assert gauge.most < 5.1 * MIB
 
 
 async def test_a_stalled_consumer_times_out_and_loses_its_partition(clock: MockClock) -> None:
@@ -180,10 +179,9 @@ async def test_a_node_pause_does_not_time_out_active_clients(clock: MockClock) -
             await client.reply(request)
 
 
-async def test_a_response_beyond_the_frame_limit_fails_only_its_request(clock, monkeypatch):
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("large", payload=bytes(5000)), event("small"))
-        monkeypatch.setattr(session, "MAX_FRAME_BYTES", 4000)
-        with pytest.raises(InvalidArgument, match="response is too large"):
-            await client.get("large")
-        assert (await client.get("small")).offset == 1
+async def test_a_response_beyond_the_frame_limit_fails_only_its_request(client, monkeypatch):
+    await client.publish(event("large", payload=bytes(5000)), event("small"))
+    monkeypatch.setattr(session, "MAX_FRAME_BYTES", 4000)
+    with pytest.raises(InvalidArgument, match="response is too large"):
+        await client.get("large")
+    assert (await client.get("small")).offset == 1

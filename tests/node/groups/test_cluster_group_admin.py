@@ -83,145 +83,135 @@ def test_counts_are_unknown_while_an_earlier_release_leads_a_partition() -> None
     assert (group.lag, group.leased, group.retrying) == (7, None, None)
 
 
-async def test_every_node_describes_the_whole_group(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
-        for name in ("b", "c"):
-            await attached(nodes, name, credit=10)
-        await assigned(nodes, "b", "c")
-        await trio.sleep(1)
-        for node in nodes.nodes:
-            found = await described(nodes, node)
-            rows = [(p.partition, p.position, p.end, p.lag, p.leased) for p in found.partitions]
-            assert rows == [(p, 1, 2, 1, 1) for p in range(PARTITIONS)]
-            assert [(one.member, one.leased) for one in found.members] == [("b", 3), ("c", 3)]
-            assert [one.credits for one in found.members] == [27, 27]
-            assert sorted(p for one in found.members for p in one.partitions) == [
-                *range(PARTITIONS)
-            ]
-            assert (found.mode, found.unknown) == ("ordered", [])
-            assert found.generation == nodes[node].view.groups["t", "g"].generation
-            [row] = (await call(nodes, node, m.ListGroups, "t")).groups
-            assert (row.name, row.members, row.lag, row.unknown) == ("g", 2, PARTITIONS, 0)
+async def test_every_node_describes_the_whole_group(nodes) -> None:
+    await prepare_group(nodes)
+    for name in ("b", "c"):
+        await attached(nodes, name, credit=10)
+    await assigned(nodes, "b", "c")
+    await trio.sleep(1)
+    for node in nodes.nodes:
+        found = await described(nodes, node)
+        rows = [(p.partition, p.position, p.end, p.lag, p.leased) for p in found.partitions]
+        assert rows == [(p, 1, 2, 1, 1) for p in range(PARTITIONS)]
+        assert [(one.member, one.leased) for one in found.members] == [("b", 3), ("c", 3)]
+        assert [one.credits for one in found.members] == [27, 27]
+        assert sorted(p for one in found.members for p in one.partitions) == [*range(PARTITIONS)]
+        assert (found.mode, found.unknown) == ("ordered", [])
+        assert found.generation == nodes[node].view.groups["t", "g"].generation
+        [row] = (await call(nodes, node, m.ListGroups, "t")).groups
+        assert (row.name, row.members, row.lag, row.unknown) == ("g", 2, PARTITIONS, 0)
 
 
-async def test_partitions_of_an_unreachable_leader_are_shown_as_unknown(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
-        info = nodes.any.view.topics["t"]
-        lost = info.leaders[0]
-        coordinator = next(leader for leader in info.leaders if leader != lost)
-        client = await nodes[coordinator].connect()
-        nodes.cut_off(lost)
-        await client.post(m.DescribeGroup(100, "t", "g"))
-        await client.post(m.ListGroups(101, "t"))
-        group = (await reply_to(client, 100, m.GroupReply)).group
-        unknown = [p for p in range(PARTITIONS) if info.leaders[p] == lost]
-        assert group.unknown == unknown
-        assert [p.partition for p in group.partitions] == [
-            p for p in range(PARTITIONS) if p not in unknown
-        ]
-        [row] = (await reply_to(client, 101, m.GroupsReply)).groups
-        assert (row.lag, row.unknown) == (PARTITIONS - len(unknown), len(unknown))
-        nodes.hosts.heal()
+async def test_partitions_of_an_unreachable_leader_are_shown_as_unknown(nodes) -> None:
+    await prepare_group(nodes)
+    info = nodes.any.view.topics["t"]
+    lost = info.leaders[0]
+    coordinator = next(leader for leader in info.leaders if leader != lost)
+    client = await nodes[coordinator].connect()
+    nodes.cut_off(lost)
+    await client.post(m.DescribeGroup(100, "t", "g"))
+    await client.post(m.ListGroups(101, "t"))
+    group = (await reply_to(client, 100, m.GroupReply)).group
+    unknown = [p for p in range(PARTITIONS) if info.leaders[p] == lost]
+    assert group.unknown == unknown
+    assert [p.partition for p in group.partitions] == [
+        p for p in range(PARTITIONS) if p not in unknown
+    ]
+    [row] = (await reply_to(client, 101, m.GroupsReply)).groups
+    assert (row.lag, row.unknown) == (PARTITIONS - len(unknown), len(unknown))
+    nodes.hosts.heal()
 
 
-async def test_a_reset_reaches_every_partition_from_any_node(clock: MockClock) -> None:
+async def test_a_reset_reaches_every_partition_from_any_node(nodes) -> None:
     """A dry run reports the same moves and changes nothing."""
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
-        would = (await call(nodes, "n1", m.ResetGroup, "t", "g", "earliest", True, False)).moves
-        assert {p.position for p in (await described(nodes, "n2")).partitions} == {1}
-        moves = (await call(nodes, "n2", m.ResetGroup, "t", "g", "earliest", False, False)).moves
-        assert moves == would == [m.GroupMove(p, 1, 0, 2) for p in range(PARTITIONS)]
-        expected = [name for p in range(PARTITIONS) for name in (f"e{p}", f"f{p}")]
-        assert await names(nodes, "b") == expected
+    await prepare_group(nodes)
+    would = (await call(nodes, "n1", m.ResetGroup, "t", "g", "earliest", True, False)).moves
+    assert {p.position for p in (await described(nodes, "n2")).partitions} == {1}
+    moves = (await call(nodes, "n2", m.ResetGroup, "t", "g", "earliest", False, False)).moves
+    assert moves == would == [m.GroupMove(p, 1, 0, 2) for p in range(PARTITIONS)]
+    expected = [name for p in range(PARTITIONS) for name in (f"e{p}", f"f{p}")]
+    assert await names(nodes, "b") == expected
 
 
-async def test_members_on_any_node_block_reset_and_deletion(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=PARTITIONS)
-        where, coordinator = info.leaders[0], next(n for n in nodes.nodes if n != info.leaders[0])
-        member = await attached(nodes, "a", mode="shared", at=[where])
-        for kind, fields in (
-            (m.ResetGroup, ("t", "g", "latest", False, False)),
-            (m.DeleteGroup, ("t", "g")),
-            (m.DeleteTopic, ("t",)),
-        ):
-            with pytest.raises(Conflict):
-                await call(nodes, coordinator, kind, *fields)
-        await call(nodes, coordinator, m.ResetGroup, "t", "g", "latest", False, True)
-        await member.detach(where)
-        await call(nodes, coordinator, m.DeleteGroup, "t", "g")
-        await call(nodes, coordinator, m.DeleteTopic, "t")
+async def test_members_on_any_node_block_reset_and_deletion(nodes) -> None:
+    info = await nodes.topic(partitions=PARTITIONS)
+    where, coordinator = info.leaders[0], next(n for n in nodes.nodes if n != info.leaders[0])
+    member = await attached(nodes, "a", mode="shared", at=[where])
+    for kind, fields in (
+        (m.ResetGroup, ("t", "g", "latest", False, False)),
+        (m.DeleteGroup, ("t", "g")),
+        (m.DeleteTopic, ("t",)),
+    ):
+        with pytest.raises(Conflict):
+            await call(nodes, coordinator, kind, *fields)
+    await call(nodes, coordinator, m.ResetGroup, "t", "g", "latest", False, True)
+    await member.detach(where)
+    await call(nodes, coordinator, m.DeleteGroup, "t", "g")
+    await call(nodes, coordinator, m.DeleteTopic, "t")
 
 
-async def test_a_deleted_group_starts_over_on_every_node(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
-        await call(nodes, "n3", m.DeleteGroup, "t", "g")
-        await trio.sleep(1)
-        for node in nodes.nodes:
-            with pytest.raises(NotFound):
-                await described(nodes, node)
-        assert sorted(await names(nodes, "b")) == sorted(
-            f"{letter}{p}" for p in range(PARTITIONS) for letter in "ef"
-        )
+async def test_a_deleted_group_starts_over_on_every_node(nodes) -> None:
+    await prepare_group(nodes)
+    await call(nodes, "n3", m.DeleteGroup, "t", "g")
+    await trio.sleep(1)
+    for node in nodes.nodes:
+        with pytest.raises(NotFound):
+            await described(nodes, node)
+    assert sorted(await names(nodes, "b")) == sorted(
+        f"{letter}{p}" for p in range(PARTITIONS) for letter in "ef"
+    )
 
 
 @pytest.mark.slow
-async def test_a_deletion_that_a_leader_missed_can_be_retried(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
-        info = nodes.any.view.topics["t"]
-        lost = info.leaders[0]
-        coordinator = next(leader for leader in info.leaders if leader != lost)
-        client = await nodes[coordinator].connect()
-        nodes.cut_off(lost)
-        with pytest.raises(ChronosError) as failed:
-            await client.call(m.DeleteGroup, "t", "g")
-        assert failed.value.retryable
-        nodes.hosts.heal()
-        await nodes.wait_for_leaders()
-        assert len((await client.call(m.ListGroups, "t")).groups) == 1
+async def test_a_deletion_that_a_leader_missed_can_be_retried(nodes) -> None:
+    await prepare_group(nodes)
+    info = nodes.any.view.topics["t"]
+    lost = info.leaders[0]
+    coordinator = next(leader for leader in info.leaders if leader != lost)
+    client = await nodes[coordinator].connect()
+    nodes.cut_off(lost)
+    with pytest.raises(ChronosError) as failed:
         await client.call(m.DeleteGroup, "t", "g")
-        assert (await client.call(m.ListGroups, "t")).groups == []
+    assert failed.value.retryable
+    nodes.hosts.heal()
+    await nodes.wait_for_leaders()
+    assert len((await client.call(m.ListGroups, "t")).groups) == 1
+    await client.call(m.DeleteGroup, "t", "g")
+    assert (await client.call(m.ListGroups, "t")).groups == []
 
 
-async def test_a_group_lock_blocks_joins_until_it_expires(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await nodes.topic()
-        fanout = nodes["n1"].mode.fanout
-        lock = f.LockGroup("t", "g", "token", 2000, False)
-        assert await fanout.request_all(lock, f.GroupLocked) == dict.fromkeys(
-            ("n1", "n2", "n3"), f.GroupLocked([])
-        )
-        client = await nodes["n3"].connect()
-        with pytest.raises(Overloaded, match="being changed"):
-            await client.subscribe("g")
-        another = f.LockGroup("t", "g", "other", 2000, False)
-        responses = await fanout.request_all(another, f.GroupLocked)
-        assert [type(response) for response in responses.values()] == [Overloaded] * 3
-        await trio.sleep(2)
+async def test_a_group_lock_blocks_joins_until_it_expires(nodes) -> None:
+    await nodes.topic()
+    fanout = nodes["n1"].mode.fanout
+    lock = f.LockGroup("t", "g", "token", 2000, False)
+    assert await fanout.request_all(lock, f.GroupLocked) == dict.fromkeys(
+        ("n1", "n2", "n3"), f.GroupLocked([])
+    )
+    client = await nodes["n3"].connect()
+    with pytest.raises(Overloaded, match="being changed"):
         await client.subscribe("g")
+    another = f.LockGroup("t", "g", "other", 2000, False)
+    responses = await fanout.request_all(another, f.GroupLocked)
+    assert [type(response) for response in responses.values()] == [Overloaded] * 3
+    await trio.sleep(2)
+    await client.subscribe("g")
 
 
 async def test_a_missed_unlock_blocks_joins_only_briefly(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
+    await prepare_group(nodes)
 
-        async def missed(_peer: str, _message: f.UnlockGroup) -> m.Message:
-            raise Timeout("the request was lost")
+    async def missed(_peer: str, _message: f.UnlockGroup) -> m.Message:
+        raise Timeout("the request was lost")
 
-        monkeypatch.setitem(nodes["n3"].mode.fanout._handlers, f.UnlockGroup, missed)
-        await call(nodes, "n1", m.ResetGroup, "t", "g", "earliest", False, False)
-        client = await nodes["n3"].connect()
-        with pytest.raises(Overloaded, match="being changed"):
-            await client.subscribe("g", mode="ordered")
-        await trio.sleep(6)
+    monkeypatch.setitem(nodes["n3"].mode.fanout._handlers, f.UnlockGroup, missed)
+    await call(nodes, "n1", m.ResetGroup, "t", "g", "earliest", False, False)
+    client = await nodes["n3"].connect()
+    with pytest.raises(Overloaded, match="being changed"):
         await client.subscribe("g", mode="ordered")
+    await trio.sleep(6)
+    await client.subscribe("g", mode="ordered")
 
 
 async def test_locks_of_a_removed_node_do_not_block_joins(clock: MockClock) -> None:
@@ -241,66 +231,61 @@ async def test_locks_of_a_removed_node_do_not_block_joins(clock: MockClock) -> N
         assert trio.current_time() < locked_s + 60
 
 
-async def test_a_change_with_an_expired_lock_is_rejected(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
-        late = f.EndGroup("t", "g", "token", list(range(PARTITIONS)))
-        responses = await nodes["n1"].mode.fanout.request_all(late, f.GroupEnded)
-        assert [type(response) for response in responses.values()] == [Overloaded] * 3
-        assert {p.position for p in (await described(nodes, "n1")).partitions} == {1}
+async def test_a_change_with_an_expired_lock_is_rejected(nodes) -> None:
+    await prepare_group(nodes)
+    late = f.EndGroup("t", "g", "token", list(range(PARTITIONS)))
+    responses = await nodes["n1"].mode.fanout.request_all(late, f.GroupEnded)
+    assert [type(response) for response in responses.values()] == [Overloaded] * 3
+    assert {p.position for p in (await described(nodes, "n1")).partitions} == {1}
 
 
-async def test_a_group_deleted_under_a_member_is_recreated(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=1)
-        member = await attached(nodes, "a", mode="shared")
-        metadata = nodes.any.mode.metadata
-        await metadata.submit(DeleteGroup("t", "g"))
-        await trio.sleep(1)
-        assert ("t", "g") in nodes[info.leaders[0]].view.groups
-        await publish(nodes, 0, event("e"))
-        assert [d.message_id for d in await member.drain(500)] == ["e"]
+async def test_a_group_deleted_under_a_member_is_recreated(nodes) -> None:
+    info = await nodes.topic(partitions=1)
+    member = await attached(nodes, "a", mode="shared")
+    metadata = nodes.any.mode.metadata
+    await metadata.submit(DeleteGroup("t", "g"))
+    await trio.sleep(1)
+    assert ("t", "g") in nodes[info.leaders[0]].view.groups
+    await publish(nodes, 0, event("e"))
+    assert [d.message_id for d in await member.drain(500)] == ["e"]
 
 
-async def test_a_request_to_an_isolated_node_times_out_as_retryable(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await nodes.topic()
-        nodes.hosts.isolate("n2", ["n1", "n3"])
-        fanout = nodes["n1"].mode.fanout
-        with pytest.raises(Timeout) as failed:
-            await fanout.request("n2", f.ListGroupParts("t"), f.GroupParts, within_ms=500)
-        assert failed.value.retryable
-        nodes.hosts.heal()
+async def test_a_request_to_an_isolated_node_times_out_as_retryable(nodes) -> None:
+    await nodes.topic()
+    nodes.hosts.isolate("n2", ["n1", "n3"])
+    fanout = nodes["n1"].mode.fanout
+    with pytest.raises(Timeout) as failed:
+        await fanout.request("n2", f.ListGroupParts("t"), f.GroupParts, within_ms=500)
+    assert failed.value.retryable
+    nodes.hosts.heal()
 
 
-async def test_local_and_remote_requests_raise_the_same_errors(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        fanout = nodes["n1"].mode.fanout
-        for node in ("n1", "n2"):
-            with pytest.raises(NotFound, match="no topic"):
-                await fanout.request(node, f.ListGroupParts("none"), f.GroupParts)
+async def test_local_and_remote_requests_raise_the_same_errors(nodes) -> None:
+    fanout = nodes["n1"].mode.fanout
+    for node in ("n1", "n2"):
+        with pytest.raises(NotFound, match="no topic"):
+            await fanout.request(node, f.ListGroupParts("none"), f.GroupParts)
 
 
 @pytest.mark.slow
 async def test_a_deletion_waits_for_the_slowest_leader(
-    clock: MockClock, monkeypatch: pytest.MonkeyPatch
+    nodes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async with cluster(clock) as nodes:
-        await prepare_group(nodes)
-        slow = nodes[nodes.any.view.topics["t"].leaders[0]].mode.fanout
-        end = slow._handlers[f.EndGroup]
-        tries = iter(range(2))
+    await prepare_group(nodes)
+    slow = nodes[nodes.any.view.topics["t"].leaders[0]].mode.fanout
+    end = slow._handlers[f.EndGroup]
+    tries = iter(range(2))
 
-        async def fail_twice(peer: str, message: f.EndGroup) -> m.Message:
-            if next(tries, None) is not None:
-                raise Overloaded("not yet")
-            return await end(peer, message)
+    async def fail_twice(peer: str, message: f.EndGroup) -> m.Message:
+        if next(tries, None) is not None:
+            raise Overloaded("not yet")
+        return await end(peer, message)
 
-        monkeypatch.setitem(slow._handlers, f.EndGroup, fail_twice)
-        await call(nodes, "n1", m.DeleteGroup, "t", "g")
-        assert sorted(await names(nodes, "b")) == sorted(
-            f"{letter}{p}" for p in range(PARTITIONS) for letter in "ef"
-        )
+    monkeypatch.setitem(slow._handlers, f.EndGroup, fail_twice)
+    await call(nodes, "n1", m.DeleteGroup, "t", "g")
+    assert sorted(await names(nodes, "b")) == sorted(
+        f"{letter}{p}" for p in range(PARTITIONS) for letter in "ef"
+    )
 
 
 async def test_a_node_with_a_long_name_may_change_groups(clock: MockClock) -> None:

@@ -27,27 +27,25 @@ def ids(deliveries) -> list[str]:
     return [delivery.message_id for delivery in deliveries]
 
 
-async def test_a_created_group_starts_at_its_creation_and_does_not_move(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.publish(event("before"))
-        await node.wait(10)
-        assert await db.create_group("t", "g", start="latest") == GroupControls()
-        await client.publish(event("after"))
-        await node.wait(10)
-        await db.create_group("t", "g", start="latest")
-        assert [(g.mode, g.members, g.lag) for g in await db.groups("t")] == [("shared", 0, 1)]
-        with pytest.raises(Conflict, match="mode shared"):
-            await db.create_group("t", "g", mode="keyed")
-        await client.subscribe(start="latest")
-        assert ids(await client.drain(100)) == ["after"]
+async def test_a_created_group_starts_at_its_creation_and_does_not_move(node, client, db):
+    await client.publish(event("before"))
+    await node.wait(10)
+    assert await db.create_group("t", "g", start="latest") == GroupControls()
+    await client.publish(event("after"))
+    await node.wait(10)
+    await db.create_group("t", "g", start="latest")
+    assert [(g.mode, g.members, g.lag) for g in await db.groups("t")] == [("shared", 0, 1)]
+    with pytest.raises(Conflict, match="mode shared"):
+        await db.create_group("t", "g", mode="keyed")
+    await client.subscribe(start="latest")
+    assert ids(await client.drain(100)) == ["after"]
 
 
-async def test_a_group_of_dead_letters_can_be_created_before_the_first_letter(clock):
-    async with topic_broker(clock) as (node, _), node.library() as db:
-        await db.create_group("t.dlq", "g")
-        assert [group.name for group in await db.groups("t.dlq")] == ["g"]
-        with pytest.raises(NotFound, match="no topic"):
-            await db.create_group("typo.dlq", "g")
+async def test_a_group_of_dead_letters_can_be_created_before_the_first_letter(db):
+    await db.create_group("t.dlq", "g")
+    assert [group.name for group in await db.groups("t.dlq")] == ["g"]
+    with pytest.raises(NotFound, match="no topic"):
+        await db.create_group("typo.dlq", "g")
 
 
 async def test_a_pause_survives_a_crash_and_a_reset_and_uses_no_attempts(clock):
@@ -109,29 +107,25 @@ async def test_a_paused_group_gives_a_pull_nothing_until_it_is_resumed(clock):
             assert len((await api.post(f"{path}/pull", wait=30))["events"]) == 1
 
 
-async def test_a_groups_retry_settings_override_the_topics_until_they_are_removed(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.subscribe()
-        await db.update_group("t", "g", max_attempts=1, ack_timeout_ms="2s")
-        await db.update_topic("t", max_attempts=9, backoff_ms=0)
-        await client.publish(event("a"))
-        assert ids(await client.drain(3000)) == ["a"]
-        assert [letter.attempts async for letter in db.dlq.list("t")] == [1]
-        assert await db.update_group("t", "g", max_attempts=None) == GroupControls(
-            ack_timeout_ms=2000
-        )
-        await client.publish(event("b"))
-        assert ids(await client.drain(3000)) == ["b", "b"]
+async def test_a_groups_retry_settings_override_the_topics_until_they_are_removed(client, db):
+    await client.subscribe()
+    await db.update_group("t", "g", max_attempts=1, ack_timeout_ms="2s")
+    await db.update_topic("t", max_attempts=9, backoff_ms=0)
+    await client.publish(event("a"))
+    assert ids(await client.drain(3000)) == ["a"]
+    assert [letter.attempts async for letter in db.dlq.list("t")] == [1]
+    assert await db.update_group("t", "g", max_attempts=None) == GroupControls(ack_timeout_ms=2000)
+    await client.publish(event("b"))
+    assert ids(await client.drain(3000)) == ["b", "b"]
 
 
-async def test_a_lower_backoff_cap_of_the_topic_caps_the_groups_backoff(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.subscribe()
-        await db.update_group("t", "g", backoff_ms=50_000)
-        await db.update_topic("t", backoff_max_ms=1000)
-        await client.publish(event("a"))
-        await client.nack(await client.next_event())
-        assert ids(await client.drain(1100)) == ["a"]
+async def test_a_lower_backoff_cap_of_the_topic_caps_the_groups_backoff(client, db):
+    await client.subscribe()
+    await db.update_group("t", "g", backoff_ms=50_000)
+    await db.update_topic("t", backoff_max_ms=1000)
+    await client.publish(event("a"))
+    await client.nack(await client.next_event())
+    assert ids(await client.drain(1100)) == ["a"]
 
 
 async def test_bad_controls_are_refused_and_change_nothing(clock):
@@ -158,25 +152,23 @@ async def test_bad_controls_are_refused_and_change_nothing(clock):
         assert {group.controls for group in await db.groups("t")} == {GroupControls()}
 
 
-async def test_a_full_disk_refuses_a_pause_and_deliveries_go_on(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.subscribe()
-        await client.publish(event("a"))
-        node.leave_free(500_000)
-        with pytest.raises(Overloaded, match="no disk space"):
-            await client.call(m.PauseGroup, "t", "g", "")
-        assert ids(await client.drain(200)) == ["a"]
+async def test_a_full_disk_refuses_a_pause_and_deliveries_go_on(node, client):
+    await client.subscribe()
+    await client.publish(event("a"))
+    node.leave_free(500_000)
+    with pytest.raises(Overloaded, match="no disk space"):
+        await client.call(m.PauseGroup, "t", "g", "")
+    assert ids(await client.drain(200)) == ["a"]
 
 
-async def test_a_deleted_group_loses_its_controls(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        subscription = await client.subscribe()
-        await db.pause_group("t", "g")
-        await client.unsubscribe(subscription)
-        await db.delete_group("t", "g")
-        await client.subscribe()
-        await client.publish(event("a"))
-        assert ids(await client.drain(100)) == ["a"]
+async def test_a_deleted_group_loses_its_controls(client, db):
+    subscription = await client.subscribe()
+    await db.pause_group("t", "g")
+    await client.unsubscribe(subscription)
+    await db.delete_group("t", "g")
+    await client.subscribe()
+    await client.publish(event("a"))
+    assert ids(await client.drain(100)) == ["a"]
 
 
 async def test_a_created_and_paused_group_stays_so_through_a_failover(clock):

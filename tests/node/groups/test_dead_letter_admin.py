@@ -79,12 +79,11 @@ async def test_letters_are_listed_oldest_first_by_group_and_up_to_a_limit(
         assert await ids(db, "t.dlq", limit=2) == ["a", "b"]
 
 
-async def test_a_topic_without_dead_letters_has_none(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, _), node.library() as db:
-        assert await ids(db) == []
-        assert await db.dlq.redrive("t") == 0
-        with pytest.raises(NotFound):
-            await ids(db, "nope")
+async def test_a_topic_without_dead_letters_has_none(db) -> None:
+    assert await ids(db) == []
+    assert await db.dlq.redrive("t") == 0
+    with pytest.raises(NotFound):
+        await ids(db, "nope")
 
 
 async def test_redriven_events_are_republished_unchanged_under_new_ids(clock: MockClock) -> None:
@@ -159,18 +158,13 @@ async def test_a_letter_nacked_in_the_dead_letter_topic_is_not_duplicated(
         ]
 
 
-async def test_a_directly_published_letter_has_no_reason_and_can_be_redriven(
-    clock: MockClock,
-) -> None:
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.create_topic("t.dlq")
-        await client.publish(event("a", meta={"reason": 7}), topic="t.dlq")
-        [letter] = await letters(db)
-        assert (letter.group, letter.reason, letter.meta) == ("", "", {"reason": 7})
-        assert await db.dlq.redrive("t") == 1
-        assert [d.meta for d in await delivered(client)] == [
-            {"reason": 7, "chronos.original_id": "a"}
-        ]
+async def test_a_directly_published_letter_has_no_reason_and_can_be_redriven(client, db) -> None:
+    await client.create_topic("t.dlq")
+    await client.publish(event("a", meta={"reason": 7}), topic="t.dlq")
+    [letter] = await letters(db)
+    assert (letter.group, letter.reason, letter.meta) == ("", "", {"reason": 7})
+    assert await db.dlq.redrive("t") == 1
+    assert [d.meta for d in await delivered(client)] == [{"reason": 7, "chronos.original_id": "a"}]
 
 
 async def test_redriving_respects_its_rate_limit(clock: MockClock) -> None:

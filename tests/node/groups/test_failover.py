@@ -52,97 +52,89 @@ def names(got: list[Delivery]) -> list[str]:
 
 
 @pytest.mark.slow
-async def test_the_new_leader_redelivers_only_unacked_events_to_the_same_members(
-    clock: MockClock,
-) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=PARTITIONS)
-        members = {name: await attached(nodes, name) for name in ("a", "b")}
-        await assigned(nodes, "a", "b")
-        await trio.sleep(2)
-        named = owners(nodes)
-        for partition in range(PARTITIONS):
-            await publish(nodes, partition, event(f"e{partition}"), event(f"f{partition}"))
-        for member in members.values():
-            await member.ack(*(d for d in await member.drain(500) if d.message_id[0] == "e"))
-        lost = info.leaders[0]
-        await kill_node(nodes, lost, *members.values())
-        assert owners(nodes) == named
-        for name, member in members.items():
-            again = [p for p in range(PARTITIONS) if (info.leaders[p], named[p]) == (lost, name)]
-            assert names(await member.drain(500)) == [f"f{p}" for p in again]
-        for partition in range(PARTITIONS):
-            await publish(nodes, partition, event(f"g{partition}"))
-        for name, member in members.items():
-            own = [p for p in range(PARTITIONS) if named[p] == name]
-            assert names(await member.drain(500)) == [f"g{p}" for p in own]
+async def test_the_new_leader_redelivers_only_unacked_events_to_the_same_members(nodes) -> None:
+    info = await nodes.topic(partitions=PARTITIONS)
+    members = {name: await attached(nodes, name) for name in ("a", "b")}
+    await assigned(nodes, "a", "b")
+    await trio.sleep(2)
+    named = owners(nodes)
+    for partition in range(PARTITIONS):
+        await publish(nodes, partition, event(f"e{partition}"), event(f"f{partition}"))
+    for member in members.values():
+        await member.ack(*(d for d in await member.drain(500) if d.message_id[0] == "e"))
+    lost = info.leaders[0]
+    await kill_node(nodes, lost, *members.values())
+    assert owners(nodes) == named
+    for name, member in members.items():
+        again = [p for p in range(PARTITIONS) if (info.leaders[p], named[p]) == (lost, name)]
+        assert names(await member.drain(500)) == [f"f{p}" for p in again]
+    for partition in range(PARTITIONS):
+        await publish(nodes, partition, event(f"g{partition}"))
+    for name, member in members.items():
+        own = [p for p in range(PARTITIONS) if named[p] == name]
+        assert names(await member.drain(500)) == [f"g{p}" for p in own]
 
 
 @pytest.mark.slow
-async def test_a_node_that_returns_leads_and_sends_again(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=PARTITIONS)
-        a, b = await attached(nodes, "a"), await attached(nodes, "b")
-        await assigned(nodes, "a", "b")
-        lost = info.leaders[0]
-        await kill_node(nodes, lost, a, b)
-        await nodes[lost].start()
-        for member in (a, b):
-            member.clients[lost] = await nodes[lost].connect()
-            await member.attach(lost)
-        await trio.sleep(30)
-        named = owners(nodes)
-        assert set(named) == {"a", "b"}
-        for partition in range(PARTITIONS):
-            await publish(nodes, partition, event(f"e{partition}"))
-        for member in (a, b):
-            own = [p for p in range(PARTITIONS) if named[p] == member.name]
-            assert names(await member.drain(500)) == [f"e{p}" for p in own]
+async def test_a_node_that_returns_leads_and_sends_again(nodes) -> None:
+    info = await nodes.topic(partitions=PARTITIONS)
+    a, b = await attached(nodes, "a"), await attached(nodes, "b")
+    await assigned(nodes, "a", "b")
+    lost = info.leaders[0]
+    await kill_node(nodes, lost, a, b)
+    await nodes[lost].start()
+    for member in (a, b):
+        member.clients[lost] = await nodes[lost].connect()
+        await member.attach(lost)
+    await trio.sleep(30)
+    named = owners(nodes)
+    assert set(named) == {"a", "b"}
+    for partition in range(PARTITIONS):
+        await publish(nodes, partition, event(f"e{partition}"))
+    for member in (a, b):
+        own = [p for p in range(PARTITIONS) if named[p] == member.name]
+        assert names(await member.drain(500)) == [f"e{p}" for p in own]
 
 
-async def test_a_reset_is_finished_by_the_next_leaders(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=PARTITIONS)
-        member = await attached(nodes, "a")
-        await assigned(nodes, "a")
-        for partition in range(PARTITIONS):
-            await publish(nodes, partition, event(f"e{partition}"))
-        await member.ack(*await member.drain(500))
-        await member.vanish()
-        lost = info.leaders[0]
-        asked = next(n for n in nodes.nodes if n != lost)
-        client = await nodes[asked].connect()
-        await nodes[lost].kill()
-        moves = await reset(client)
-        assert [(move.partition, move.new_position) for move in moves] == [
-            (p, 0) for p in range(PARTITIONS)
-        ]
-        again = await attached(nodes, "b")
-        assert sorted(names(await again.drain(3000))) == [f"e{p}" for p in range(PARTITIONS)]
+async def test_a_reset_is_finished_by_the_next_leaders(nodes) -> None:
+    info = await nodes.topic(partitions=PARTITIONS)
+    member = await attached(nodes, "a")
+    await assigned(nodes, "a")
+    for partition in range(PARTITIONS):
+        await publish(nodes, partition, event(f"e{partition}"))
+    await member.ack(*await member.drain(500))
+    await member.vanish()
+    lost = info.leaders[0]
+    asked = next(n for n in nodes.nodes if n != lost)
+    client = await nodes[asked].connect()
+    await nodes[lost].kill()
+    moves = await reset(client)
+    assert [(move.partition, move.new_position) for move in moves] == [
+        (p, 0) for p in range(PARTITIONS)
+    ]
+    again = await attached(nodes, "b")
+    assert sorted(names(await again.drain(3000))) == [f"e{p}" for p in range(PARTITIONS)]
 
 
-async def test_dead_letters_survive_a_failover_of_their_topic(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await nodes.topic("t.dlq", partitions=1)
-        await nodes.topic(partitions=PARTITIONS, max_attempts=1)
-        lost = (await nodes.wait_for_leaders("t.dlq")).leaders[0]
-        member = await attached(nodes, "a", mode="shared")
-        for partition in range(PARTITIONS):
-            await publish(nodes, partition, event(f"e{partition}"))
-        got = await member.drain(500)
-        await nodes[lost].kill()
-        for delivery in got:
-            node = member.sender[delivery.partition, delivery.position, 1]
-            if node != lost:
-                await member.clients[node].nack(delivery)
-        del member.clients[lost]
-        await wait_for_failover(nodes, lost)
-        for delivery in await member.drain(5000):
-            await member.clients[member.sender[delivery.partition, delivery.position, 1]].nack(
-                delivery
-            )
-        found = [d.meta["message_id"] for d in await letters(nodes, 8000)]
-        assert sorted(found) == [f"e{p}" for p in range(PARTITIONS)]
+async def test_dead_letters_survive_a_failover_of_their_topic(nodes) -> None:
+    await nodes.topic("t.dlq", partitions=1)
+    await nodes.topic(partitions=PARTITIONS, max_attempts=1)
+    lost = (await nodes.wait_for_leaders("t.dlq")).leaders[0]
+    member = await attached(nodes, "a", mode="shared")
+    for partition in range(PARTITIONS):
+        await publish(nodes, partition, event(f"e{partition}"))
+    got = await member.drain(500)
+    await nodes[lost].kill()
+    for delivery in got:
+        node = member.sender[delivery.partition, delivery.position, 1]
+        if node != lost:
+            await member.clients[node].nack(delivery)
+    del member.clients[lost]
+    await wait_for_failover(nodes, lost)
+    for delivery in await member.drain(5000):
+        await member.clients[member.sender[delivery.partition, delivery.position, 1]].nack(delivery)
+    found = [d.meta["message_id"] for d in await letters(nodes, 8000)]
+    assert sorted(found) == [f"e{p}" for p in range(PARTITIONS)]
 
 
 @pytest.mark.slow
@@ -162,39 +154,37 @@ async def test_schedules_continue_when_the_scheduler_dies(clock: MockClock, mome
         assert_all_once(list(stored.values()))
 
 
-async def test_a_following_replay_ends_with_not_leader_after_a_transfer(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=1)
-        await publish(nodes, 0, event("e"))
-        leader = nodes[info.leaders[0]]
-        other = next(node for node in nodes.running if node is not leader)
-        client = await leader.connect()
-        await client.call(m.Replay, 1, "t", 0, "offset", None, None, None, True, None, 100_000)
-        operator = await other.connect()
-        await operator.call(m.TransferLeader, "t", 0, other.name, False)
-        with trio.fail_after(10):
-            while not any(isinstance(one, m.ReplayEnd) for one in client.streamed):
-                await client.drain(100)
-        assert [type(one) for one in client.streamed] == [m.Replayed, m.ReplayEnd]
-        end = client.streamed[-1]
-        assert isinstance(end, m.ReplayEnd)
-        assert (end.code, end.retryable) == ("not_leader", True)
+async def test_a_following_replay_ends_with_not_leader_after_a_transfer(nodes) -> None:
+    info = await nodes.topic(partitions=1)
+    await publish(nodes, 0, event("e"))
+    leader = nodes[info.leaders[0]]
+    other = next(node for node in nodes.running if node is not leader)
+    client = await leader.connect()
+    await client.call(m.Replay, 1, "t", 0, "offset", None, None, None, True, None, 100_000)
+    operator = await other.connect()
+    await operator.call(m.TransferLeader, "t", 0, other.name, False)
+    with trio.fail_after(10):
+        while not any(isinstance(one, m.ReplayEnd) for one in client.streamed):
+            await client.drain(100)
+    assert [type(one) for one in client.streamed] == [m.Replayed, m.ReplayEnd]
+    end = client.streamed[-1]
+    assert isinstance(end, m.ReplayEnd)
+    assert (end.code, end.retryable) == ("not_leader", True)
 
 
 @pytest.mark.slow
-async def test_members_follow_a_leadership_transfer_without_redelivery(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=1)
-        a, b = await attached(nodes, "a"), await attached(nodes, "b")
-        await until(lambda: owners(nodes), 10, every_s=0.05)
-        await trio.sleep(2)
-        [owner] = owners(nodes)
-        mine, others = (a, b) if owner == "a" else (b, a)
-        await publish(nodes, 0, event("e"))
-        await mine.ack(*await mine.drain(500))
-        to = next(name for name in nodes.nodes if name != info.leaders[0])
-        operator = await nodes[to].connect()
-        await operator.call(m.TransferLeader, "t", 0, to, False)
-        await publish(nodes, 0, event("f"))
-        assert names(await mine.drain(1000)) == ["f"]
-        assert await others.drain(0) == []
+async def test_members_follow_a_leadership_transfer_without_redelivery(nodes) -> None:
+    info = await nodes.topic(partitions=1)
+    a, b = await attached(nodes, "a"), await attached(nodes, "b")
+    await until(lambda: owners(nodes), 10, every_s=0.05)
+    await trio.sleep(2)
+    [owner] = owners(nodes)
+    mine, others = (a, b) if owner == "a" else (b, a)
+    await publish(nodes, 0, event("e"))
+    await mine.ack(*await mine.drain(500))
+    to = next(name for name in nodes.nodes if name != info.leaders[0])
+    operator = await nodes[to].connect()
+    await operator.call(m.TransferLeader, "t", 0, to, False)
+    await publish(nodes, 0, event("f"))
+    assert names(await mine.drain(1000)) == ["f"]
+    assert await others.drain(0) == []

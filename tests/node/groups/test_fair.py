@@ -41,29 +41,27 @@ async def test_a_backlog_on_disk_is_delivered_whole_and_in_turns(clock):
         assert ids(await client.drain(100)) == [f"{key}{i}" for i in range(300) for key in "abc"]
 
 
-async def test_partitions_take_turns_for_a_members_credits(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.create_topic("two", 2)
-        for partition in 0, 1:
-            events = (event(f"{partition}-{i}") for i in range(10))
-            await client.publish(*events, topic="two", partition=partition)
-        async with db.consume("two", group="g", mode="fair", credits=1) as deliveries:
-            seen = []
-            for _ in range(10):
-                async with await anext(deliveries) as one:
-                    seen.append(one.partition)
-        assert 4 <= sum(seen) <= 6
+async def test_partitions_take_turns_for_a_members_credits(client, db):
+    await client.create_topic("two", 2)
+    for partition in 0, 1:
+        events = (event(f"{partition}-{i}") for i in range(10))
+        await client.publish(*events, topic="two", partition=partition)
+    async with db.consume("two", group="g", mode="fair", credits=1) as deliveries:
+        seen = []
+        for _ in range(10):
+            async with await anext(deliveries) as one:
+                seen.append(one.partition)
+    assert 4 <= sum(seen) <= 6
 
 
-async def test_a_fair_group_retries_and_can_be_pulled(clock):
-    async with topic_broker(clock) as (node, client):
-        api, path = Api(node), "/topics/t/groups/g"
-        await publish(client, "a0", "a1", "a2", "b0")
-        first = (await api.post(f"{path}/pull", mode="fair", limit=2))["events"]
-        assert [one["message_id"] for one in first] == ["a0", "b0"]
-        await api.post(f"{path}/nack", 204, receipts=[first[1]["receipt"]], delay=0)
-        rest = (await api.post(f"{path}/pull", limit=9))["events"]
-        assert [one["message_id"] for one in rest] == ["a1", "b0", "a2"]
+async def test_a_fair_group_retries_and_can_be_pulled(node, client):
+    api, path = Api(node), "/topics/t/groups/g"
+    await publish(client, "a0", "a1", "a2", "b0")
+    first = (await api.post(f"{path}/pull", mode="fair", limit=2))["events"]
+    assert [one["message_id"] for one in first] == ["a0", "b0"]
+    await api.post(f"{path}/nack", 204, receipts=[first[1]["receipt"]], delay=0)
+    rest = (await api.post(f"{path}/pull", limit=9))["events"]
+    assert [one["message_id"] for one in rest] == ["a1", "b0", "a2"]
 
 
 @pytest.mark.parametrize("mode", ["keyed", "fair"])

@@ -73,17 +73,16 @@ async def test_a_group_is_described_with_its_lag_leases_and_retries(clock: MockC
         assert empty.partitions[0].leased == 0
 
 
-async def test_a_group_is_described_after_a_restart_before_anyone_joins(clock: MockClock) -> None:
+async def test_a_group_is_described_after_a_restart_before_anyone_joins(node, client) -> None:
     """Progress is durable, but leases are not."""
-    async with topic_broker(clock) as (node, client):
-        await settled_history(client, "a", "b")
-        await client.publish(event("c"))
-        await node.restart()
-        await node.advance(2000)
-        found = await described(node)
-        assert [(p.position, p.lag, p.leased) for p in found.partitions] == [(2, 1, 0)]
-        assert found.lag_ms >= 2000
-        assert found.partitions[0].since_ms < node.now_ms
+    await settled_history(client, "a", "b")
+    await client.publish(event("c"))
+    await node.restart()
+    await node.advance(2000)
+    found = await described(node)
+    assert [(p.position, p.lag, p.leased) for p in found.partitions] == [(2, 1, 0)]
+    assert found.lag_ms >= 2000
+    assert found.partitions[0].since_ms < node.now_ms
 
 
 async def test_the_generation_grows_on_join_leave_and_reset(clock: MockClock) -> None:
@@ -113,48 +112,45 @@ async def test_groups_are_listed_by_name_with_their_members_and_lag(clock: MockC
         assert rows == [("a", "shared", 1, 2), ("z", "ordered", 1, 0)]
 
 
-async def test_unknown_groups_and_topics_are_not_found(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, _), node.library() as db:
-        for request in (
-            db.groups("nope"),
-            db.group("nope", "g"),
-            db.group("t", "g"),
-            db.reset_group("t", "g", to="latest"),
-            db.reset_group("t", "g", to="latest", dry_run=True),
-            db.delete_group("t", "g"),
-        ):
-            with pytest.raises(NotFound):
-                await request
+async def test_unknown_groups_and_topics_are_not_found(db) -> None:
+    for request in (
+        db.groups("nope"),
+        db.group("nope", "g"),
+        db.group("t", "g"),
+        db.reset_group("t", "g", to="latest"),
+        db.reset_group("t", "g", to="latest", dry_run=True),
+        db.delete_group("t", "g"),
+    ):
+        with pytest.raises(NotFound):
+            await request
 
 
 # ---- reset ---------------------------------------------------------------------------------------
 
 
-async def test_reset_moves_the_cursor_and_restarts_attempts(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await settled_history(client, "a", "b")
-        await node.advance(1000)
-        await settled_history(client, "c")
-        for to, old, new, expected in (
-            ("earliest", 3, 0, ["a", "b", "c"]),
-            (START_MS + 1000, 0, 2, ["c"]),
-            ("latest", 2, 3, []),
-        ):
-            assert await reset(node, to) == [m.GroupMove(0, old, new, 3 - new)]
-            number = await client.subscribe()
-            got = await client.drain(100)
-            assert [(d.message_id, d.attempt) for d in got] == [(name, 1) for name in expected]
-            await client.unsubscribe(number)
+async def test_reset_moves_the_cursor_and_restarts_attempts(node, client) -> None:
+    await settled_history(client, "a", "b")
+    await node.advance(1000)
+    await settled_history(client, "c")
+    for to, old, new, expected in (
+        ("earliest", 3, 0, ["a", "b", "c"]),
+        (START_MS + 1000, 0, 2, ["c"]),
+        ("latest", 2, 3, []),
+    ):
+        assert await reset(node, to) == [m.GroupMove(0, old, new, 3 - new)]
+        number = await client.subscribe()
+        got = await client.drain(100)
+        assert [(d.message_id, d.attempt) for d in got] == [(name, 1) for name in expected]
+        await client.unsubscribe(number)
 
 
-async def test_a_dry_run_changes_nothing(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await settled_history(client, "a", "b")
-        await client.subscribe()
-        moves = await db.reset_group("t", "g", to="earliest", dry_run=True)
-        assert moves == [m.GroupMove(0, 2, 0, 2)]
-        assert await names(client) == []
-        assert (await db.group("t", "g")).partitions[0].position == 2
+async def test_a_dry_run_changes_nothing(client, db) -> None:
+    await settled_history(client, "a", "b")
+    await client.subscribe()
+    moves = await db.reset_group("t", "g", to="earliest", dry_run=True)
+    assert moves == [m.GroupMove(0, 2, 0, 2)]
+    assert await names(client) == []
+    assert (await db.group("t", "g")).partitions[0].position == 2
 
 
 async def test_a_reset_survives_a_power_cut(clock: MockClock) -> None:
@@ -302,13 +298,12 @@ async def test_a_deleted_group_starts_over_when_recreated(clock: MockClock, how:
         assert await names(client) == ["a", "b"]
 
 
-async def test_a_group_with_members_is_not_deleted(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.subscribe()
-        with pytest.raises(Conflict, match="stop them first"):
-            await db.delete_group("t", "g")
-        await client.publish(event("a"))
-        await client.ack(await client.next_event())
+async def test_a_group_with_members_is_not_deleted(client, db) -> None:
+    await client.subscribe()
+    with pytest.raises(Conflict, match="stop them first"):
+        await db.delete_group("t", "g")
+    await client.publish(event("a"))
+    await client.ack(await client.next_event())
 
 
 async def test_an_interrupted_deletion_can_be_retried(clock: MockClock) -> None:
@@ -338,46 +333,43 @@ async def _try_to_delete(node: Broker) -> None:
     await node.advance(1)
 
 
-async def test_a_join_during_a_deletion_waits_and_creates_a_new_group(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await settled_history(client, "a")
-        operator = await node.connect()
-        with node.threads.held("_write"):
+async def test_a_join_during_a_deletion_waits_and_creates_a_new_group(node, client) -> None:
+    await settled_history(client, "a")
+    operator = await node.connect()
+    with node.threads.held("_write"):
+        await operator.post(m.DeleteGroup(1, "t", "g"))
+        await operator.drain(1)
+        await client.post(m.Subscribe(90, 90, "t", "g", "ordered", "earliest", 10))
+        await client.drain(1)
+    await operator.reply(1)
+    await client.reply(90)
+    assert await names(client) == ["a"]
+    assert (await described(node)).mode == "ordered"
+
+
+async def test_standalone_changes_queue_up_and_never_time_out(node, client) -> None:
+    await settled_history(client, "a")
+    operators = [await node.connect() for _ in range(2)]
+    with node.threads.held("_write"):
+        await client.post(m.ResetGroup(90, "t", "g", "earliest", False, False))
+        for operator in operators:
+            await trio.sleep(10)
             await operator.post(m.DeleteGroup(1, "t", "g"))
-            await operator.drain(1)
-            await client.post(m.Subscribe(90, 90, "t", "g", "ordered", "earliest", 10))
-            await client.drain(1)
-        await operator.reply(1)
-        await client.reply(90)
-        assert await names(client) == ["a"]
-        assert (await described(node)).mode == "ordered"
-
-
-async def test_standalone_changes_queue_up_and_never_time_out(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await settled_history(client, "a")
-        operators = [await node.connect() for _ in range(2)]
-        with node.threads.held("_write"):
-            await client.post(m.ResetGroup(90, "t", "g", "earliest", False, False))
-            for operator in operators:
-                await trio.sleep(10)
-                await operator.post(m.DeleteGroup(1, "t", "g"))
-            await trio.sleep(1)
-        await client.reply(90)
-        await operators[0].reply(1)
-        with pytest.raises(NotFound):
-            await operators[1].reply(1)
+        await trio.sleep(1)
+    await client.reply(90)
+    await operators[0].reply(1)
+    with pytest.raises(NotFound):
+        await operators[1].reply(1)
 
 
 # ---- members -------------------------------------------------------------------------------------
 
 
-async def test_standalone_members_keep_their_ids(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        first = await client.subscribe()
-        await client.subscribe()
-        await client.unsubscribe(first)
-        assert [member.id for member in (await described(node)).members] == [2]
+async def test_standalone_members_keep_their_ids(node, client) -> None:
+    first = await client.subscribe()
+    await client.subscribe()
+    await client.unsubscribe(first)
+    assert [member.id for member in (await described(node)).members] == [2]
 
 
 async def moved_partition(
@@ -424,13 +416,12 @@ async def test_a_moved_delivery_that_is_nacked_comes_to_the_new_owner(clock: Moc
         assert (await new.next_event(within_ms=100)).position == held.position
 
 
-async def test_a_member_may_begin_without_credit(clock: MockClock) -> None:
-    async with topic_broker(clock) as (_, client):
-        number = await client.subscribe(credit=0)
-        await client.publish(*(event(f"e{i}") for i in range(5)))
-        assert await names(client, 10_000) == []
-        await client.post(m.Credit(number, 3))
-        assert await names(client) == ["e0", "e1", "e2"]
+async def test_a_member_may_begin_without_credit(client) -> None:
+    number = await client.subscribe(credit=0)
+    await client.publish(*(event(f"e{i}") for i in range(5)))
+    assert await names(client, 10_000) == []
+    await client.post(m.Credit(number, 3))
+    assert await names(client) == ["e0", "e1", "e2"]
 
 
 async def test_the_client_library_validates_group_requests_and_survives_a_restart(

@@ -111,14 +111,13 @@ async def test_a_consumer_that_seldom_pings_is_sent_its_events_in_time(clock: Mo
         assert (await client.next_event()).arrived_ms == due_ms
 
 
-async def test_a_shared_group_has_more_workers_than_partitions(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        workers = [await node.connect() for _ in range(5)]
-        for worker in workers:
-            await worker.subscribe(credit=4)
-        await client.publish(*(event(f"e{i}") for i in range(20)))
-        got = [await worker.events(4) for worker in workers]
-        assert Counter(d.position for one in got for d in one) == Counter(range(20))
+async def test_a_shared_group_has_more_workers_than_partitions(node, client) -> None:
+    workers = [await node.connect() for _ in range(5)]
+    for worker in workers:
+        await worker.subscribe(credit=4)
+    await client.publish(*(event(f"e{i}") for i in range(20)))
+    got = [await worker.events(4) for worker in workers]
+    assert Counter(d.position for one in got for d in one) == Counter(range(20))
 
 
 async def test_a_member_without_credit_leaves_its_share_to_others(clock: MockClock) -> None:
@@ -142,39 +141,36 @@ async def test_a_member_without_credit_leaves_its_share_to_others(clock: MockClo
     ],
 )
 async def test_a_new_group_starts_at_the_requested_position(
-    clock: MockClock, start: str | int, expected: list[str]
+    node, client, start: str | int, expected: list[str]
 ) -> None:
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("old", START_MS + 1000), event("middle", START_MS + 3000))
-        await node.advance(1000)
-        await node.advance(4000)
-        await client.subscribe(start=start)
-        await client.publish(event("new"))
-        assert [d.message_id for d in await client.drain(1000)] == expected
+    await client.publish(event("old", START_MS + 1000), event("middle", START_MS + 3000))
+    await node.advance(1000)
+    await node.advance(4000)
+    await client.subscribe(start=start)
+    await client.publish(event("new"))
+    assert [d.message_id for d in await client.drain(1000)] == expected
 
 
-async def test_an_existing_group_ignores_the_requested_start(clock: MockClock) -> None:
+async def test_an_existing_group_ignores_the_requested_start(node, client) -> None:
     """I7: this also holds after a restart."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"), event("b"))
-        await client.subscribe(start="latest")
-        await node.restart()
-        await client.reconnect()
-        await client.publish(event("c"))
-        await client.subscribe(start="earliest")
-        assert [d.message_id for d in await client.drain(1000)] == ["c"]
+    await client.publish(event("a"), event("b"))
+    await client.subscribe(start="latest")
+    await node.restart()
+    await client.reconnect()
+    await client.publish(event("c"))
+    await client.subscribe(start="earliest")
+    assert [d.message_id for d in await client.drain(1000)] == ["c"]
 
 
-async def test_a_group_keeps_its_mode(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await client.subscribe(mode="ordered")
-        with pytest.raises(Conflict, match="ordered"):
-            await client.subscribe(mode="shared")
-        await node.restart()
-        await client.reconnect()
-        with pytest.raises(Conflict, match="ordered"):
-            await client.subscribe(mode="shared")
-        await client.subscribe(mode="ordered")
+async def test_a_group_keeps_its_mode(node, client) -> None:
+    await client.subscribe(mode="ordered")
+    with pytest.raises(Conflict, match="ordered"):
+        await client.subscribe(mode="shared")
+    await node.restart()
+    await client.reconnect()
+    with pytest.raises(Conflict, match="ordered"):
+        await client.subscribe(mode="shared")
+    await client.subscribe(mode="ordered")
 
 
 async def test_two_members_that_create_a_group_together_create_it_once(clock: MockClock) -> None:
@@ -241,19 +237,18 @@ async def test_unsubscribing_while_the_partition_opens_leaves_no_stale_member(
         assert await hasty.drain(100) == []
 
 
-async def test_one_connection_may_have_many_subscriptions(clock: MockClock) -> None:
-    async with topic_broker(clock) as (_, client):
-        await client.create_topic("u")
-        first = await client.subscribe("g1")
-        await client.subscribe("g2")
-        await client.subscribe("g1", topic="u")
-        await client.publish(event("a"))
-        await client.publish(event("b"), topic="u")
-        assert sorted(d.message_id for d in await client.events(3)) == ["a", "a", "b"]
-        with pytest.raises(Conflict, match="subscription"):
-            await client.call(m.Subscribe, first, "t", "g3", "shared", "earliest", 1)
-        await client.unsubscribe(first)
+async def test_one_connection_may_have_many_subscriptions(client) -> None:
+    await client.create_topic("u")
+    first = await client.subscribe("g1")
+    await client.subscribe("g2")
+    await client.subscribe("g1", topic="u")
+    await client.publish(event("a"))
+    await client.publish(event("b"), topic="u")
+    assert sorted(d.message_id for d in await client.events(3)) == ["a", "a", "b"]
+    with pytest.raises(Conflict, match="subscription"):
         await client.call(m.Subscribe, first, "t", "g3", "shared", "earliest", 1)
+    await client.unsubscribe(first)
+    await client.call(m.Subscribe, first, "t", "g3", "shared", "earliest", 1)
 
 
 async def test_a_member_cannot_nack_a_lease_it_has_lost(clock: MockClock) -> None:

@@ -26,23 +26,22 @@ def ids(deliveries) -> list[str]:
     return [delivery.message_id for delivery in deliveries]
 
 
-async def test_a_retry_blocks_only_its_key_even_after_a_crash(clock):
-    async with topic_broker(clock) as (node, client):
-        await publish(client, "a1", "a2", "b1", "b2")
-        await client.subscribe(mode="keyed")
-        a1, b1 = await client.drain(100)
-        await client.nack(a1, delay_ms=5000)
-        await client.ack(b1)
-        assert ids(await client.drain(100)) == ["b2"]
-        await node.crash()
-        await node.start()
-        later = await node.connect()
-        await later.subscribe(mode="keyed")
-        assert ids(await later.drain(100)) == ["b2"]
-        [again] = await later.drain(6000)
-        assert (again.message_id, again.attempt) == ("a1", 2)
-        await later.ack(again)
-        assert ids(await later.drain(100)) == ["a2"]
+async def test_a_retry_blocks_only_its_key_even_after_a_crash(node, client):
+    await publish(client, "a1", "a2", "b1", "b2")
+    await client.subscribe(mode="keyed")
+    a1, b1 = await client.drain(100)
+    await client.nack(a1, delay_ms=5000)
+    await client.ack(b1)
+    assert ids(await client.drain(100)) == ["b2"]
+    await node.crash()
+    await node.start()
+    later = await node.connect()
+    await later.subscribe(mode="keyed")
+    assert ids(await later.drain(100)) == ["b2"]
+    [again] = await later.drain(6000)
+    assert (again.message_id, again.attempt) == ("a1", 2)
+    await later.ack(again)
+    assert ids(await later.drain(100)) == ["a2"]
 
 
 async def test_a_dead_letter_frees_its_key_and_is_retried_behind_it(clock):
@@ -72,13 +71,12 @@ async def test_a_late_ack_waits_for_the_member_that_has_the_redelivery(clock):
         assert ids(await slow.drain(100) + await other.drain(100)) == ["a2"]
 
 
-async def test_a_group_stays_keyed_after_a_reset(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await publish(client, "a1", "a2")
-        await client.subscribe(mode="keyed")
-        await client.drain(100)
-        await db.reset_group("t", "g", to="earliest", force=True)
-        assert ids(await client.drain(100)) == ["a1"]
+async def test_a_group_stays_keyed_after_a_reset(client, db):
+    await publish(client, "a1", "a2")
+    await client.subscribe(mode="keyed")
+    await client.drain(100)
+    await db.reset_group("t", "g", to="earliest", force=True)
+    assert ids(await client.drain(100)) == ["a1"]
 
 
 @pytest.mark.parametrize("cache", [0, 64 << 20])

@@ -140,10 +140,9 @@ async def test_one_request_retries_more_than_a_page_and_a_log_record(clock):
         assert ids(await read(db, "g")) == ids(await read(db, "new")) == names
 
 
-async def test_clients_cannot_publish_targeted_events(clock):
-    async with topic_broker(clock) as (_, client):
-        with pytest.raises(InvalidArgument, match="flags"):
-            await client.publish(Row(b"a", 1, b"", b"", b"", TARGETED))
+async def test_clients_cannot_publish_targeted_events(client):
+    with pytest.raises(InvalidArgument, match="flags"):
+        await client.publish(Row(b"a", 1, b"", b"", b"", TARGETED))
 
 
 async def test_any_node_retries_and_the_events_survive_a_failover(clock):
@@ -173,26 +172,24 @@ async def test_a_redrive_keeps_the_first_id_in_a_header_and_warns_of_other_group
         assert [e.meta for e in await read(db, "billing")] == [{"chronos.original_id": name}]
 
 
-async def test_the_headers_of_a_letter_cannot_redirect_a_redrive(clock):
-    async with topic_broker(clock) as (node, _), node.library() as db:
-        for topic in ("t.dlq", "payments"):
-            await db.create_topic(topic)
-        headers = msgspec.structs.asdict(FailureInfo("", "g", 1, "payments", 0, 0, "a", 0))
-        await db.publish("t.dlq", b"p", meta=headers)
-        assert await db.dlq.redrive("t") == 1
-        assert [event async for event in db.replay("payments")] == []
-        assert [event.payload for event in await read(db, "g")] == [b"p"]
+async def test_the_headers_of_a_letter_cannot_redirect_a_redrive(db):
+    for topic in ("t.dlq", "payments"):
+        await db.create_topic(topic)
+    headers = msgspec.structs.asdict(FailureInfo("", "g", 1, "payments", 0, 0, "a", 0))
+    await db.publish("t.dlq", b"p", meta=headers)
+    assert await db.dlq.redrive("t") == 1
+    assert [event async for event in db.replay("payments")] == []
+    assert [event.payload for event in await read(db, "g")] == [b"p"]
 
 
-async def test_a_redrive_keeps_the_due_time_of_a_failed_effect(clock):
-    async with topic_broker(clock) as (node, _), node.library() as db:
-        await db.publish("t", b"old", message_id="a")
-        due_ms = node.now_ms + 3_600_000
-        async with db.transaction(id="1") as tx:
-            tx.publish("t", b"new", message_id="a", at=due_ms)
-        await trio.sleep(1)
-        assert await db.dlq.redrive("t") == 1
-        assert [(e.payload, e.schedule_ts) async for e in db.pending("t")] == [(b"new", due_ms)]
+async def test_a_redrive_keeps_the_due_time_of_a_failed_effect(node, db):
+    await db.publish("t", b"old", message_id="a")
+    due_ms = node.now_ms + 3_600_000
+    async with db.transaction(id="1") as tx:
+        tx.publish("t", b"new", message_id="a", at=due_ms)
+    await trio.sleep(1)
+    assert await db.dlq.redrive("t") == 1
+    assert [(e.payload, e.schedule_ts) async for e in db.pending("t")] == [(b"new", due_ms)]
 
 
 async def test_a_retry_stays_in_the_partition_that_a_kafka_producer_chose(clock):

@@ -67,24 +67,24 @@ async def test_the_rate_holds_for_all_members_together(clock, rate, seconds):
         assert rate * (seconds - 0.02) <= len(calls.times) <= rate * (seconds + 0.1) + 1
 
 
-async def test_an_idle_group_saves_up_no_burst_and_delivers_its_first_event_at_once(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.subscribe()
-        await db.update_group("t", "g", rate=1)
-        await client.publish(event("first"))
-        assert len(await client.drain(5)) == 1
-        await node.wait(30_000)
-        await client.publish(*(event(str(i)) for i in range(10)))
-        assert len(await client.drain(500)) == 1
+async def test_an_idle_group_saves_up_no_burst_and_delivers_its_first_event_at_once(
+    node, client, db
+):
+    await client.subscribe()
+    await db.update_group("t", "g", rate=1)
+    await client.publish(event("first"))
+    assert len(await client.drain(5)) == 1
+    await node.wait(30_000)
+    await client.publish(*(event(str(i)) for i in range(10)))
+    assert len(await client.drain(500)) == 1
 
 
-async def test_an_operators_rate_outlasts_a_workers_restart(clock):
-    async with topic_broker(clock) as (node, _), node.library() as db:
-        await db.create_group("t", "g")
-        await db.update_group("t", "g", rate=1)
-        async with Calls().workers(db, 1, group_rate=50):
-            assert (await db.group("t", "g")).controls.rate == 1
-            assert (await db.update_group("t", "g", rate=None)).rate == 50
+async def test_an_operators_rate_outlasts_a_workers_restart(db):
+    await db.create_group("t", "g")
+    await db.update_group("t", "g", rate=1)
+    async with Calls().workers(db, 1, group_rate=50):
+        assert (await db.group("t", "g")).controls.rate == 1
+        assert (await db.update_group("t", "g", rate=None)).rate == 50
 
 
 async def test_new_limits_apply_to_events_that_members_have_buffered(clock):
@@ -98,32 +98,30 @@ async def test_new_limits_apply_to_events_that_members_have_buffered(clock):
         assert await calls.during(1) >= 25
 
 
-async def test_a_slot_is_freed_by_an_ack_a_nack_a_timeout_a_departure_and_a_reset(clock):
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        subscription = await client.subscribe()
-        await db.update_group("t", "g", concurrency=1, ack_timeout_ms=2000, backoff_ms=60_000)
-        await client.publish(*(event(name) for name in "abcde"))
-        await client.ack(*await client.drain(1000))
-        await client.nack(*await client.drain(10))
-        assert [one.message_id for one in await client.drain(2100)] == ["c", "d"]
-        await client.unsubscribe(subscription)
-        await client.subscribe()
-        assert [one.message_id for one in await client.drain(10)] == ["d"]
-        await db.reset_group("t", "g", to="earliest", force=True)
-        assert [one.message_id for one in await client.drain(10)] == ["a"]
+async def test_a_slot_is_freed_by_an_ack_a_nack_a_timeout_a_departure_and_a_reset(client, db):
+    subscription = await client.subscribe()
+    await db.update_group("t", "g", concurrency=1, ack_timeout_ms=2000, backoff_ms=60_000)
+    await client.publish(*(event(name) for name in "abcde"))
+    await client.ack(*await client.drain(1000))
+    await client.nack(*await client.drain(10))
+    assert [one.message_id for one in await client.drain(2100)] == ["c", "d"]
+    await client.unsubscribe(subscription)
+    await client.subscribe()
+    assert [one.message_id for one in await client.drain(10)] == ["d"]
+    await db.reset_group("t", "g", to="earliest", force=True)
+    assert [one.message_id for one in await client.drain(10)] == ["a"]
 
 
-async def test_pulls_obey_the_limits_and_do_not_outwait_their_time(clock):
-    async with topic_broker(clock) as (node, client):
-        api, path = Api(node), "/topics/t/groups/g"
-        await client.publish(*(event(name) for name in "abc"))
-        await api.put(path)
-        await api.send("PATCH", path, json={"settings": {"rate": 0.2}})
-        assert len((await api.post(f"{path}/pull", limit=3))["events"]) == 1
-        with trio.fail_after(0.2):
-            assert (await api.post(f"{path}/pull", limit=3, wait=0))["events"] == []
-        with trio.fail_after(5):
-            assert len((await api.post(f"{path}/pull", limit=3, wait=30))["events"]) == 1
+async def test_pulls_obey_the_limits_and_do_not_outwait_their_time(node, client):
+    api, path = Api(node), "/topics/t/groups/g"
+    await client.publish(*(event(name) for name in "abc"))
+    await api.put(path)
+    await api.send("PATCH", path, json={"settings": {"rate": 0.2}})
+    assert len((await api.post(f"{path}/pull", limit=3))["events"]) == 1
+    with trio.fail_after(0.2):
+        assert (await api.post(f"{path}/pull", limit=3, wait=0))["events"] == []
+    with trio.fail_after(5):
+        assert len((await api.post(f"{path}/pull", limit=3, wait=30))["events"]) == 1
 
 
 @pytest.mark.parametrize("limit", [1, pytest.param(7, marks=pytest.mark.soak)])
@@ -166,14 +164,13 @@ async def test_one_busy_partition_gets_the_whole_rate(clock, key):
             assert 147 <= await calls.during(3) <= 156
 
 
-async def test_raising_a_limit_keeps_an_ordered_group_in_order(clock):
-    async with topic_broker(clock) as (node, _), node.library() as db:
-        node.network.dial = slow_line(node.network.dial, 2000)  # Returned events take a while.
-        await db.create_group("t", "g", mode="ordered")
-        await db.update_group("t", "g", rate=1)
-        await db.publish_many("t", backlog(10))
-        async with node.library() as slow, slow.consume("t", group="g") as events:
-            await trio.sleep(2.5)
-            await db.update_group("t", "g", rate=1000)
-            await trio.sleep(1)
-            assert [(await anext(events)).offset for _ in range(10)] == [*range(10)]
+async def test_raising_a_limit_keeps_an_ordered_group_in_order(node, db):
+    node.network.dial = slow_line(node.network.dial, 2000)  # Returned events take a while.
+    await db.create_group("t", "g", mode="ordered")
+    await db.update_group("t", "g", rate=1)
+    await db.publish_many("t", backlog(10))
+    async with node.library() as slow, slow.consume("t", group="g") as events:
+        await trio.sleep(2.5)
+        await db.update_group("t", "g", rate=1000)
+        await trio.sleep(1)
+        assert [(await anext(events)).offset for _ in range(10)] == [*range(10)]

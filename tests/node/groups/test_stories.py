@@ -104,29 +104,28 @@ async def test_a_story_follows_an_event_through_its_dead_letter_to_its_ack(autoj
 
 
 @pytest.mark.parametrize("restart", ["stop", "crash", "rebuild"])
-async def test_each_group_has_its_own_outcome_after_a_restart(autojump_clock, restart):
-    async with topic_broker(autojump_clock) as (node, _):
+async def test_each_group_has_its_own_outcome_after_a_restart(node, restart):
+    async with node.library() as db:
+        await db.publish("t", b"", message_id="a", expires_after=10)
+        async with consume(db, "acks") as acks, consume(db, "rejects") as rejects:
+            await (await anext(acks)).ack()
+            await (await anext(rejects)).dead_letter("no", error=key_error())
+        async with consume(db, "late", start="latest"):
+            await trio.sleep(11)
+        async with consume(db, "slow"):
+            await trio.sleep(1)
+        await db.dlq.purge("t")
+        before = await db.story("t", "a")
+        expected = {"acks": "acked", "rejects": "dead", "late": "skipped", "slow": "expired"}
+        assert await states(db) == expected
+        assert before.of("rejects").letter_state == "purged"
+    await (node.crash() if restart == "crash" else node.stop())
+    with pytest.MonkeyPatch.context() as patch:
+        if restart == "rebuild":
+            patch.setattr("chronosdb.node.partition.views.state._VIEWS_VERSION", 99)
+        await node.start()
         async with node.library() as db:
-            await db.publish("t", b"", message_id="a", expires_after=10)
-            async with consume(db, "acks") as acks, consume(db, "rejects") as rejects:
-                await (await anext(acks)).ack()
-                await (await anext(rejects)).dead_letter("no", error=key_error())
-            async with consume(db, "late", start="latest"):
-                await trio.sleep(11)
-            async with consume(db, "slow"):
-                await trio.sleep(1)
-            await db.dlq.purge("t")
-            before = await db.story("t", "a")
-            expected = {"acks": "acked", "rejects": "dead", "late": "skipped", "slow": "expired"}
-            assert await states(db) == expected
-            assert before.of("rejects").letter_state == "purged"
-        await (node.crash() if restart == "crash" else node.stop())
-        with pytest.MonkeyPatch.context() as patch:
-            if restart == "rebuild":
-                patch.setattr("chronosdb.node.partition.views.state._VIEWS_VERSION", 99)
-            await node.start()
-            async with node.library() as db:
-                assert await db.story("t", "a") == before
+            assert await db.story("t", "a") == before
 
 
 async def test_a_reset_starts_the_story_anew(autojump_clock):
@@ -143,20 +142,19 @@ async def test_a_reset_starts_the_story_anew(autojump_clock):
         assert (now.state, now.failures) == ("acked", [])
 
 
-async def test_a_checkpoint_of_an_earlier_version_claims_no_ack(autojump_clock, monkeypatch):
-    async with topic_broker(autojump_clock) as (node, _):
-        async with node.library() as db, consume(db) as events:
-            await db.publish("t", b"", message_id="a")
-            await (await anext(events)).dead_letter()
-            await trio.sleep(1)
-        for partition in node.node.mode.partition_manager.open_partitions():
-            monkeypatch.setattr(partition.outcomes, "known_from", None)
-        await node.stop()
-        await node.start()
-        async with node.library() as db, consume(db) as events:
-            await db.publish("t", b"", message_id="b")
-            await (await anext(events)).ack()
-            assert (await states(db), await states(db, "b")) == ({"g": "finished"}, {"g": "acked"})
+async def test_a_checkpoint_of_an_earlier_version_claims_no_ack(node, monkeypatch):
+    async with node.library() as db, consume(db) as events:
+        await db.publish("t", b"", message_id="a")
+        await (await anext(events)).dead_letter()
+        await trio.sleep(1)
+    for partition in node.node.mode.partition_manager.open_partitions():
+        monkeypatch.setattr(partition.outcomes, "known_from", None)
+    await node.stop()
+    await node.start()
+    async with node.library() as db, consume(db) as events:
+        await db.publish("t", b"", message_id="b")
+        await (await anext(events)).ack()
+        assert (await states(db), await states(db, "b")) == ({"g": "finished"}, {"g": "acked"})
 
 
 async def test_the_last_ten_failures_are_kept(autojump_clock):
@@ -205,19 +203,18 @@ async def test_lists_tell_running_from_buffered_and_retrying(autojump_clock, sta
         assert await listed(db, "retrying") == []
 
 
-async def test_a_retry_made_due_without_members_survives_a_crash(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
-        await db.publish("t", b"", message_id="a")
-        async with consume(db) as events:
-            await (await anext(events)).nack(HOUR_S)
-        for act in (listed, lambda db: db.retry_now("t", "g")):
-            await node.crash()
-            await node.start()
-            assert await act(db) in (["a"], 1)
+async def test_a_retry_made_due_without_members_survives_a_crash(node, db):
+    await db.publish("t", b"", message_id="a")
+    async with consume(db) as events:
+        await (await anext(events)).nack(HOUR_S)
+    for act in (listed, lambda db: db.retry_now("t", "g")):
         await node.crash()
         await node.start()
-        async with consume(db) as events:
-            assert (await events.receive(1)).attempt == 2
+        assert await act(db) in (["a"], 1)
+    await node.crash()
+    await node.start()
+    async with consume(db) as events:
+        assert (await events.receive(1)).attempt == 2
 
 
 async def test_bad_arguments_are_refused(autojump_clock):

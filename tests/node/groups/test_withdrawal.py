@@ -6,7 +6,6 @@ import trio
 from chronosdb.client import Event, Overloaded
 from tests.node.groups.test_stories import anywhere, consume, on_one_node, states
 from tests.support.http_api import everywhere, ids, publish
-from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
 from tests.support.kafka import kafka_broker
 
@@ -55,16 +54,15 @@ async def test_only_the_withdrawn_event_is_left_out(autojump_clock, mode, member
         assert (await db.group("t", "g")).lag == 0
 
 
-async def test_a_withdrawal_outlasts_a_crash_a_reset_and_a_checkpoint(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
-        await drained(db)
-        await queue_up(db)
-        await withdraw(db)
-        for end in (node.crash, node.stop):
-            await end()
-            await node.start()
-            assert await drained(db) == await drained(db, end.__name__) == "ac"
-            await db.reset_group("t", "g", to="earliest")
+async def test_a_withdrawal_outlasts_a_crash_a_reset_and_a_checkpoint(node, db):
+    await drained(db)
+    await queue_up(db)
+    await withdraw(db)
+    for end in (node.crash, node.stop):
+        await end()
+        await node.start()
+        assert await drained(db) == await drained(db, end.__name__) == "ac"
+        await db.reset_group("t", "g", to="earliest")
 
 
 @anywhere
@@ -91,26 +89,25 @@ async def test_a_client_that_does_not_answer_keeps_its_events(autojump_clock):
         assert await withdraw(db) == "already_fired"
 
 
-async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
-        await drained(db)
-        await node.stop()
-        await node.start()
-        await queue_up(db)
-        [leader] = node.node.mode.partition_manager.open_partitions()
-        change = leader.change
+async def test_a_group_that_joins_during_the_commit_does_not_get_the_event(node, db):
+    await drained(db)
+    await node.stop()
+    await node.start()
+    await queue_up(db)
+    [leader] = node.node.mode.partition_manager.open_partitions()
+    change = leader.change
 
-        def pause_after(message_id, due_ms, done, **_key):
-            change(message_id, due_ms, lambda result: (leader.pause_writes(True), done(result)))
+    def pause_after(message_id, due_ms, done, **_key):
+        change(message_id, due_ms, lambda result: (leader.pause_writes(True), done(result)))
 
-        leader.change = pause_after
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(withdraw, db)
+    leader.change = pause_after
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(withdraw, db)
+        await trio.sleep(0.1)
+        async with consume(db) as events:
             await trio.sleep(0.1)
-            async with consume(db) as events:
-                await trio.sleep(0.1)
-                leader.pause_writes(False)
-                assert await drain(events) == "ac"
+            leader.pause_writes(False)
+            assert await drain(events) == "ac"
 
 
 @pytest.mark.parametrize("loss", ["crash", "reset"])
@@ -132,18 +129,17 @@ async def test_nothing_is_withdrawn_while_a_lost_lease_may_last(autojump_clock, 
         assert await withdraw(db) == "cancelled"
 
 
-async def test_a_consumer_drops_what_a_former_leader_had_sent(autojump_clock):
-    async with cluster(autojump_clock) as nodes:
-        await nodes.topic(partitions=6, ack_timeout_ms=2000)
-        async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:
-            await queue_up(db, "bcd")
-            sent = await db.publish("t", b"", message_id="e", key="k")
-            await trio.sleep(1)
-            leader = nodes.any.view.topics["t"].leaders[sent.partition]
-            other = next(name for name in nodes.nodes if name != leader)
-            await db.cluster.transfer(other, topic="t", partition=sent.partition)
-            await trio.sleep(5)
-            assert await drain(events) == "bcde"
+async def test_a_consumer_drops_what_a_former_leader_had_sent(nodes):
+    await nodes.topic(partitions=6, ack_timeout_ms=2000)
+    async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:
+        await queue_up(db, "bcd")
+        sent = await db.publish("t", b"", message_id="e", key="k")
+        await trio.sleep(1)
+        leader = nodes.any.view.topics["t"].leaders[sent.partition]
+        other = next(name for name in nodes.nodes if name != leader)
+        await db.cluster.transfer(other, topic="t", partition=sent.partition)
+        await trio.sleep(5)
+        assert await drain(events) == "bcde"
 
 
 @anywhere
@@ -201,15 +197,14 @@ async def test_stopping_retries_counts_them_in_a_dry_run_and_leaves_running_even
             assert await drain(events) == "b"
 
 
-async def test_a_due_retry_is_not_stopped_while_its_lease_may_have_been_lost(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
-        await queue_up(db, "ab")
-        async with consume(db, mode="shared") as events:
-            await (await anext(events)).nack("1h")
-            await (await anext(events)).nack(1)
-            await node.crash()
-        await node.start()
-        await trio.sleep(2)
-        assert (await db.cancel("t", "a", retries=True)).outcome == "partly_cancelled"
-        with pytest.raises(Overloaded, match="before a restart"):
-            await db.cancel("t", "b", retries=True)
+async def test_a_due_retry_is_not_stopped_while_its_lease_may_have_been_lost(node, db):
+    await queue_up(db, "ab")
+    async with consume(db, mode="shared") as events:
+        await (await anext(events)).nack("1h")
+        await (await anext(events)).nack(1)
+        await node.crash()
+    await node.start()
+    await trio.sleep(2)
+    assert (await db.cancel("t", "a", retries=True)).outcome == "partly_cancelled"
+    with pytest.raises(Overloaded, match="before a restart"):
+        await db.cancel("t", "b", retries=True)

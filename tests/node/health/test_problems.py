@@ -46,22 +46,21 @@ def leave_free(node, nbytes):
     node.disk.capacity -= node.disk.free_bytes(DATA_DIR) - nbytes
 
 
-async def test_nodes_fail_one_after_the_other_and_return(clock):
-    async with cluster(clock) as nodes:
-        await nodes.topic()
-        assert not await problems(nodes["n1"])
-        await nodes["n3"].kill()
-        await trio.sleep(5)
-        assert list(await problems(nodes["n1"])) == ["node_down", "under_replicated"]
-        await nodes["n2"].kill()
-        await trio.sleep(3)
-        assert list(await problems(nodes["n1"]))[:2] == ["no_majority", "no_leader"]
-        found = (await state(nodes["n1"])).cluster
-        assert (found.leader, found.leaderless, found.behind) == ("", 3, 3)
-        await nodes["n2"].start()
-        await nodes["n3"].start()
-        await trio.sleep(10)
-        assert not await problems(nodes["n1"])
+async def test_nodes_fail_one_after_the_other_and_return(nodes):
+    await nodes.topic()
+    assert not await problems(nodes["n1"])
+    await nodes["n3"].kill()
+    await trio.sleep(5)
+    assert list(await problems(nodes["n1"])) == ["node_down", "under_replicated"]
+    await nodes["n2"].kill()
+    await trio.sleep(3)
+    assert list(await problems(nodes["n1"]))[:2] == ["no_majority", "no_leader"]
+    found = (await state(nodes["n1"])).cluster
+    assert (found.leader, found.leaderless, found.behind) == ("", 3, 3)
+    await nodes["n2"].start()
+    await nodes["n3"].start()
+    await trio.sleep(10)
+    assert not await problems(nodes["n1"])
 
 
 def test_a_majority_without_a_leader():
@@ -74,46 +73,43 @@ def test_half_of_the_voters_is_no_majority():
     assert problem.kind == "no_majority"
 
 
-async def test_a_leader_that_cannot_commit(clock):
-    async with cluster(clock) as nodes:
-        info = await nodes.topic(partitions=1, replication=2, min_insync=2)
-        [follower] = set(info.replicas[0]) - {info.leaders[0]}
-        await nodes[info.leaders[0]].mode.metadata.transfer(info.leaders[0])
-        await nodes[follower].kill()
-        await trio.sleep(3)
-        assert (await problems(nodes.any))["no_quorum"].topic == "t"
+async def test_a_leader_that_cannot_commit(nodes):
+    info = await nodes.topic(partitions=1, replication=2, min_insync=2)
+    [follower] = set(info.replicas[0]) - {info.leaders[0]}
+    await nodes[info.leaders[0]].mode.metadata.transfer(info.leaders[0])
+    await nodes[follower].kill()
+    await trio.sleep(3)
+    assert (await problems(nodes.any))["no_quorum"].topic == "t"
 
 
-async def test_a_broken_link_between_two_followers_is_not_critical(clock):
-    async with cluster(clock) as nodes:
-        await nodes.topic()
-        leader = await nodes.raft_leader()
-        one, other = (node for node in nodes.running if node is not leader)
-        nodes.hosts.cut(one.name, other.name)
-        nodes.hosts.cut(other.name, one.name)
-        await trio.sleep(15)
-        assert "node_down" in await problems(one)
-        for node in nodes.running:
-            assert {found.severity for found in (await problems(node)).values()} <= {"warning"}
+async def test_a_broken_link_between_two_followers_is_not_critical(nodes):
+    await nodes.topic()
+    leader = await nodes.raft_leader()
+    one, other = (node for node in nodes.running if node is not leader)
+    nodes.hosts.cut(one.name, other.name)
+    nodes.hosts.cut(other.name, one.name)
+    await trio.sleep(15)
+    assert "node_down" in await problems(one)
+    for node in nodes.running:
+        assert {found.severity for found in (await problems(node)).values()} <= {"warning"}
 
 
-async def test_the_critical_problems_of_an_isolated_node_alert_only_if_most_nodes_agree(clock):
-    async with cluster(clock) as nodes:
-        await nodes.topic()
-        for name in ("n1", "n2"):
-            nodes.hosts.cut(name, "n3")
-            nodes.hosts.cut("n3", name)
-        await trio.sleep(15)
-        critical = [
-            kind
-            for node in nodes.running
-            for kind, found in (await problems(node)).items()
-            if found.severity == "critical"
-        ]
-        assert critical == ["no_majority", "no_leader"]
-        for kind in critical:
-            average = f'avg without (instance, worker) (chronosdb_problem{{kind="{kind}"}})'
-            assert f"{average} > 0.5" in rule_file()
+async def test_the_critical_problems_of_an_isolated_node_alert_only_if_most_nodes_agree(nodes):
+    await nodes.topic()
+    for name in ("n1", "n2"):
+        nodes.hosts.cut(name, "n3")
+        nodes.hosts.cut("n3", name)
+    await trio.sleep(15)
+    critical = [
+        kind
+        for node in nodes.running
+        for kind, found in (await problems(node)).items()
+        if found.severity == "critical"
+    ]
+    assert critical == ["no_majority", "no_leader"]
+    for kind in critical:
+        average = f'avg without (instance, worker) (chronosdb_problem{{kind="{kind}"}})'
+        assert f"{average} > 0.5" in rule_file()
 
 
 async def test_a_single_replica_until_more_are_added(clock):
@@ -199,12 +195,11 @@ async def test_a_corrupt_replica_that_cannot_be_repaired(clock):
         assert (found["corrupt_log"].node, found["no_leader"].topic) == (node.name, "t")
 
 
-async def test_a_node_with_other_time_zone_rules(clock, monkeypatch):
-    async with cluster(clock) as nodes:
-        await nodes["n3"].stop()
-        monkeypatch.setattr(overview, "TZDATA_RELEASE", "1999a")
-        await nodes["n3"].start()
-        assert "n3: tzdata 1999a" in (await problems(nodes.any))["calendar_mismatch"].message
+async def test_a_node_with_other_time_zone_rules(nodes, monkeypatch):
+    await nodes["n3"].stop()
+    monkeypatch.setattr(overview, "TZDATA_RELEASE", "1999a")
+    await nodes["n3"].start()
+    assert "n3: tzdata 1999a" in (await problems(nodes.any))["calendar_mismatch"].message
 
 
 def test_many_problems_of_one_kind_hide_no_other_kind():

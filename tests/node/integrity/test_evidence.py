@@ -10,7 +10,6 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.views.epochs import Extent, before_fork, common_prefix_end
 from chronosdb.node.replication.messages import Trust
 from chronosdb.raft.consensus.restricted_vote import RestrictedVote
-from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import Log, LogOptions, OsDisk
 
 LOG_ID = bytes(16)
@@ -29,8 +28,7 @@ def commit_one(disk):
     return log.end_lsn
 
 
-def test_a_commit_is_recorded_without_a_second_fsync():
-    disk = MemoryDisk()
+def test_a_commit_is_recorded_without_a_second_fsync(disk):
     end = commit_one(disk)
     assert [call for call in disk.calls if "sync" in call] == ["fdatasync"]
     assert watermarks(disk).is_ahead_of(2, end - 1)
@@ -38,8 +36,7 @@ def test_a_commit_is_recorded_without_a_second_fsync():
     assert not watermarks(disk).is_ahead_of(2, end)
 
 
-def test_a_lowered_watermark_survives_a_power_cut():
-    disk = MemoryDisk()
+def test_a_lowered_watermark_survives_a_power_cut(disk):
     commit_one(disk)
     Watermarks(disk, "/watermarks").sync()
     watermarks(disk).lower(10)
@@ -47,8 +44,7 @@ def test_a_lowered_watermark_survives_a_power_cut():
     assert not watermarks(disk).is_ahead_of(1, 10)
 
 
-def test_a_corrupt_cell_claims_nothing_and_spares_the_others():
-    disk = MemoryDisk()
+def test_a_corrupt_cell_claims_nothing_and_spares_the_others(disk):
     commit_one(disk)
     Watermarks(disk, "/watermarks").sync()
     disk.damage("/watermarks", 25, b"\x01")

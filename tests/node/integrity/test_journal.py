@@ -88,24 +88,22 @@ DAMAGE = [
 ]
 
 
-async def test_a_start_replays_what_only_the_journal_holds(clock):
-    async with topic_broker(clock) as (node, client):
-        await fill(client)
-        await node.crash()
-        assert events_in_files(node.disk) < len(IDS)
-        await node.start()
-        assert events_in_files(node.disk.copy()) == len(IDS)
+async def test_a_start_replays_what_only_the_journal_holds(node, client):
+    await fill(client)
+    await node.crash()
+    assert events_in_files(node.disk) < len(IDS)
+    await node.start()
+    assert events_in_files(node.disk.copy()) == len(IDS)
 
 
-async def test_a_torn_commit_is_no_damage(clock):
-    async with topic_broker(clock) as (node, client):
-        await fill(client)
-        await node.crash()
-        [path] = segment_files(node.disk, COMMIT_JOURNAL)
-        end = 64 + read_journal(node.disk, COMMIT_JOURNAL).end_lsn
-        node.disk.damage(path, end, b"half a record")
-        await node.start()
-        assert read_log(node.disk).ids == IDS
+async def test_a_torn_commit_is_no_damage(node, client):
+    await fill(client)
+    await node.crash()
+    [path] = segment_files(node.disk, COMMIT_JOURNAL)
+    end = 64 + read_journal(node.disk, COMMIT_JOURNAL).end_lsn
+    node.disk.damage(path, end, b"half a record")
+    await node.start()
+    assert read_log(node.disk).ids == IDS
 
 
 @pytest.mark.parametrize("damage", DAMAGE)
@@ -133,15 +131,14 @@ async def test_a_standalone_node_refuses_a_damaged_journal_until_the_loss_is_acc
         assert [one.message_id for one in await client.drain(100)] == IDS
 
 
-async def test_a_journal_from_before_a_clean_stop_is_ignored(clock):
-    async with topic_broker(clock) as (node, client):
-        await fill(client)
-        old = FileCopy(node, COMMIT_JOURNAL)
-        await node.stop()
-        old.restore()
-        await node.start()
-        assert not journaled(node)
-        assert read_log(node.disk).ids == IDS
+async def test_a_journal_from_before_a_clean_stop_is_ignored(node, client):
+    await fill(client)
+    old = FileCopy(node, COMMIT_JOURNAL)
+    await node.stop()
+    old.restore()
+    await node.start()
+    assert not journaled(node)
+    assert read_log(node.disk).ids == IDS
 
 
 @pytest.mark.parametrize("damage", soak_after(1, DAMAGE))
@@ -179,55 +176,50 @@ async def test_an_only_replica_serves_again_after_an_unclean_transfer(autojump_c
 
 
 @pytest.mark.parametrize("is_damaged", [soak(False), True])
-async def test_a_cluster_is_recovered_from_a_killed_node_and_its_journal(
-    autojump_clock, is_damaged
-):
-    async with cluster(autojump_clock) as c:
-        survivor = c[(await c.topic("t", 1)).leaders[0]]
-        await publish(c, *IDS)
-        await kill(*c.running)
-        assert events_in_files(survivor.disk) < len(IDS)
-        if is_damaged:
-            corrupt(survivor)()
-        [found] = recover_node(survivor).partitions
-        assert found.condition is (Condition.INCOMPLETE if is_damaged else Condition.LEADER)
-        await survivor.start()
-        kept = await stored(c)
-        assert kept == IDS[: found.next_offset]
-        assert (kept != IDS) == is_damaged
+async def test_a_cluster_is_recovered_from_a_killed_node_and_its_journal(nodes, is_damaged):
+    survivor = nodes[(await nodes.topic("t", 1)).leaders[0]]
+    await publish(nodes, *IDS)
+    await kill(*nodes.running)
+    assert events_in_files(survivor.disk) < len(IDS)
+    if is_damaged:
+        corrupt(survivor)()
+    [found] = recover_node(survivor).partitions
+    assert found.condition is (Condition.INCOMPLETE if is_damaged else Condition.LEADER)
+    await survivor.start()
+    kept = await stored(nodes)
+    assert kept == IDS[: found.next_offset]
+    assert (kept != IDS) == is_damaged
 
 
-async def test_a_failed_fsync_of_a_log_stops_the_node_with_its_journal_intact(clock):
-    async with topic_broker(clock) as (node, client):
-        await fill(client)
+async def test_a_failed_fsync_of_a_log_stops_the_node_with_its_journal_intact(node, client):
+    await fill(client)
 
-        def fail_the_logs_sync(call, details):
-            if call == "pwrite" and IDS[-1].encode() in details[1]:
-                node.disk.fail_at(2, errno.EIO)
+    def fail_the_logs_sync(call, details):
+        if call == "pwrite" and IDS[-1].encode() in details[1]:
+            node.disk.fail_at(2, errno.EIO)
 
-        node.disk.overheard = fail_the_logs_sync
-        [error] = await node.failure()
-        assert isinstance(error, LogFailed)
-        assert "partitions/1-0" in str(error)
-        node.disk.overheard = lambda *_: None
-        await node.crash()
-        assert events_in_files(node.disk) < len(IDS)
-        await node.start()
-        assert read_log(node.disk).ids == IDS
+    node.disk.overheard = fail_the_logs_sync
+    [error] = await node.failure()
+    assert isinstance(error, LogFailed)
+    assert "partitions/1-0" in str(error)
+    node.disk.overheard = lambda *_: None
+    await node.crash()
+    assert events_in_files(node.disk) < len(IDS)
+    await node.start()
+    assert read_log(node.disk).ids == IDS
 
 
-async def test_a_deleted_topic_is_not_brought_back(clock):
-    async with topic_broker(clock) as (node, client):
-        await fill(client)
-        async with node.library() as db:
-            await db.delete_topic("t")
-        await client.create_topic("t")
-        await fill(client, ["x", "y", "z"])
-        await node.crash()
-        assert journaled(node) == {"1-0", "2-0"}
-        await node.start()
-        assert node.disk.listdir(DATA.partitions) == ["2-0"]
-        assert read_log(node.disk, PartitionId("t", 2, 0)).ids == ["x", "y", "z"]
+async def test_a_deleted_topic_is_not_brought_back(node, client):
+    await fill(client)
+    async with node.library() as db:
+        await db.delete_topic("t")
+    await client.create_topic("t")
+    await fill(client, ["x", "y", "z"])
+    await node.crash()
+    assert journaled(node) == {"1-0", "2-0"}
+    await node.start()
+    assert node.disk.listdir(DATA.partitions) == ["2-0"]
+    assert read_log(node.disk, PartitionId("t", 2, 0)).ids == ["x", "y", "z"]
 
 
 async def test_there_is_no_journal_until_the_upgrade_is_finalized(clock):
@@ -247,22 +239,20 @@ async def test_there_is_no_journal_until_the_upgrade_is_finalized(clock):
         assert journaled(node) == {"1-0"}
 
 
-async def test_a_clean_stop_leaves_no_journal(clock):
-    async with topic_broker(clock) as (node, client):
-        await fill(client)
-        await node.stop()
-        assert not [path for path in node.disk.files() if path.startswith(COMMIT_JOURNAL)]
-        assert events_in_files(node.disk.copy()) == len(IDS)
+async def test_a_clean_stop_leaves_no_journal(node, client):
+    await fill(client)
+    await node.stop()
+    assert not [path for path in node.disk.files() if path.startswith(COMMIT_JOURNAL)]
+    assert events_in_files(node.disk.copy()) == len(IDS)
 
 
-async def test_the_journal_is_trimmed_by_age(clock):
-    async with topic_broker(clock) as (node, client):
-        await fill(client)
-        await node.wait(29_000)
-        assert journaled(node)
-        await node.wait(2000)
-        assert not journaled(node)
-        assert events_in_files(node.disk.copy()) == len(IDS)
+async def test_the_journal_is_trimmed_by_age(node, client):
+    await fill(client)
+    await node.wait(29_000)
+    assert journaled(node)
+    await node.wait(2000)
+    assert not journaled(node)
+    assert events_in_files(node.disk.copy()) == len(IDS)
 
 
 async def test_the_journal_is_trimmed_by_size(clock, monkeypatch):

@@ -64,21 +64,20 @@ async def test_lateness_counts_only_first_deliveries(clock: MockClock) -> None:
         assert now.topics[0].delivered == 3
 
 
-async def test_lateness_counts_each_event_of_a_large_frame(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await client.publish(*(event(f"e{n}", START_MS - n) for n in range(1000)))
-        await client.subscribe(credit=1000)
-        for _ in range(1000):
-            await client.next_event()
-        now = await stats(client)
-        late_ms = node.now_ms - START_MS
-        assert sum(now.topics[0].lateness) == now.topics[0].delivered == 1000
-        for bound, count in lateness(now.topics[0], now).items():
-            below = max((b for b in [0, *now.lateness_bounds_ms] if b < bound), default=0)
-            expected = sum(
-                below < n + late_ms <= bound or n + late_ms == below == 0 for n in range(1000)
-            )
-            assert count == expected
+async def test_lateness_counts_each_event_of_a_large_frame(node, client) -> None:
+    await client.publish(*(event(f"e{n}", START_MS - n) for n in range(1000)))
+    await client.subscribe(credit=1000)
+    for _ in range(1000):
+        await client.next_event()
+    now = await stats(client)
+    late_ms = node.now_ms - START_MS
+    assert sum(now.topics[0].lateness) == now.topics[0].delivered == 1000
+    for bound, count in lateness(now.topics[0], now).items():
+        below = max((b for b in [0, *now.lateness_bounds_ms] if b < bound), default=0)
+        expected = sum(
+            below < n + late_ms <= bound or n + late_ms == below == 0 for n in range(1000)
+        )
+        assert count == expected
 
 
 async def test_the_next_hour_is_counted_in_half_open_minutes(clock: MockClock) -> None:
@@ -95,46 +94,43 @@ async def test_the_next_hour_is_counted_in_half_open_minutes(clock: MockClock) -
         assert sum(upcoming) == 4
 
 
-async def test_a_restart_resets_counters_but_not_gauges(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"), event("far", START_MS + 10 * MINUTE_MS))
-        await client.subscribe()
-        await client.next_event()
-        before = await stats(client)
-        await node.wait(1000)
-        await node.restart()
-        await client.reconnect()
-        after = await stats(client)
-        assert after.node_id == before.node_id
-        assert after.cluster_id == before.cluster_id
-        assert after.started_ms >= before.started_ms + 1000
-        old, new = before.topics[0], after.topics[0]
-        assert (old.published, old.delivered) == (2, 1)
-        assert (new.published, new.delivered, new.leased) == (0, 0, 0)
-        assert (new.pending, new.lag) == (old.pending, old.lag) == (1, 1)
-        assert sum(new.upcoming) == 1
+async def test_a_restart_resets_counters_but_not_gauges(node, client) -> None:
+    await client.publish(event("a"), event("far", START_MS + 10 * MINUTE_MS))
+    await client.subscribe()
+    await client.next_event()
+    before = await stats(client)
+    await node.wait(1000)
+    await node.restart()
+    await client.reconnect()
+    after = await stats(client)
+    assert after.node_id == before.node_id
+    assert after.cluster_id == before.cluster_id
+    assert after.started_ms >= before.started_ms + 1000
+    old, new = before.topics[0], after.topics[0]
+    assert (old.published, old.delivered) == (2, 1)
+    assert (new.published, new.delivered, new.leased) == (0, 0, 0)
+    assert (new.pending, new.lag) == (old.pending, old.lag) == (1, 1)
+    assert sum(new.upcoming) == 1
 
 
-async def test_connections_and_disk_space_are_reported(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        empty = await stats(client)
-        assert empty.connections == 1
-        second = await node.connect()
-        await second.publish(event("a", payload=b"x" * 10_000))
-        now = await stats(client)
-        assert now.connections == 2
-        assert now.log_bytes - empty.log_bytes > 10_000
-        assert now.free_bytes == node.disk.free_bytes(DATA_DIR)
-        assert now.inflight_bytes == 0
-        await second.close()
-        await node.wait(1)
-        assert (await stats(client)).connections == 1
+async def test_connections_and_disk_space_are_reported(node, client) -> None:
+    empty = await stats(client)
+    assert empty.connections == 1
+    second = await node.connect()
+    await second.publish(event("a", payload=b"x" * 10_000))
+    now = await stats(client)
+    assert now.connections == 2
+    assert now.log_bytes - empty.log_bytes > 10_000
+    assert now.free_bytes == node.disk.free_bytes(DATA_DIR)
+    assert now.inflight_bytes == 0
+    await second.close()
+    await node.wait(1)
+    assert (await stats(client)).connections == 1
 
 
-async def test_deleting_a_topic_resets_its_counters(clock: MockClock) -> None:
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("a"))
-        await client.call(m.DeleteTopic, "t")
-        assert (await stats(client)).topics == []
-        await client.create_topic("t", 1)
-        assert (await topic(client)).published == 0
+async def test_deleting_a_topic_resets_its_counters(client) -> None:
+    await client.publish(event("a"))
+    await client.call(m.DeleteTopic, "t")
+    assert (await stats(client)).topics == []
+    await client.create_topic("t", 1)
+    assert (await topic(client)).published == 0

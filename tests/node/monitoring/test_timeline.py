@@ -111,18 +111,17 @@ async def test_viewers_share_one_reading(autojump_clock, monkeypatch):
         assert len(reads) == 1
 
 
-async def test_lateness_covers_only_each_period(autojump_clock):
-    async with topic_broker(autojump_clock) as (_, client):
-        await client.subscribe()
-        await client.call(m.ReadTimeline, None)
-        await client.publish(event("a"), event("b"), event("late", START_MS - 20_000))
-        for _ in range(2):
-            await trio.sleep(2.1)
-            activity = (await client.call(m.ReadTimeline, None)).timeline.activity
-        assert [(a.fired, a.p50_ms, a.p99_ms) for a in activity] == [
-            (3, 1, 30_000),
-            (0, None, None),
-        ]
+async def test_lateness_covers_only_each_period(client):
+    await client.subscribe()
+    await client.call(m.ReadTimeline, None)
+    await client.publish(event("a"), event("b"), event("late", START_MS - 20_000))
+    for _ in range(2):
+        await trio.sleep(2.1)
+        activity = (await client.call(m.ReadTimeline, None)).timeline.activity
+    assert [(a.fired, a.p50_ms, a.p99_ms) for a in activity] == [
+        (3, 1, 30_000),
+        (0, None, None),
+    ]
 
 
 async def test_a_user_sees_only_its_topics_and_groups(autojump_clock):
@@ -158,20 +157,18 @@ async def test_any_node_counts_each_event_once_also_after_a_failover(autojump_cl
         assert_shows(await session.timeline("wide"), times_ms)
 
 
-async def test_a_pause_and_a_resume_show_at_once(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, client), node.library() as db:
-        for group in ("g", "other"):
-            await db.create_group("t", group)
-        for change, paused in ((db.pause_group, ["g"]), (db.resume_group, [])):
-            await change("t", "g")
-            [topic] = (await client.call(m.ReadTimeline, None)).timeline.topics
-            assert topic.paused == paused
+async def test_a_pause_and_a_resume_show_at_once(client, db):
+    for group in ("g", "other"):
+        await db.create_group("t", group)
+    for change, paused in ((db.pause_group, ["g"]), (db.resume_group, [])):
+        await change("t", "g")
+        [topic] = (await client.call(m.ReadTimeline, None)).timeline.topics
+        assert topic.paused == paused
 
 
-async def test_a_new_or_deleted_topic_shows_at_once(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, client), node.library() as db:
-        await client.call(m.ReadTimeline, None)
-        for change, names in ((db.create_topic, ["new", "t"]), (db.delete_topic, ["t"])):
-            await change("new")
-            timeline = (await client.call(m.ReadTimeline, None)).timeline
-            assert [topic.name for topic in timeline.topics] == names
+async def test_a_new_or_deleted_topic_shows_at_once(client, db):
+    await client.call(m.ReadTimeline, None)
+    for change, names in ((db.create_topic, ["new", "t"]), (db.delete_topic, ["t"])):
+        await change("new")
+        timeline = (await client.call(m.ReadTimeline, None)).timeline
+        assert [topic.name for topic in timeline.topics] == names

@@ -17,7 +17,6 @@ from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict
-from tests.support.in_process import topic_broker
 from tests.support.partition_log import open_log
 from tests.support.raw_client import event
 
@@ -76,29 +75,28 @@ def test_adjacent_publishes_stay_separate_only_if_too_large_together(group):
             assert len(first.body[0]) + len(second.body[0]) > COALESCED_BYTES
 
 
-async def test_each_publish_of_a_coalesced_record_gets_its_own_response(clock):
-    async with topic_broker(clock) as (node, client):
-        due_ms = node.now_ms + 9000
-        await client.publish(event("taken", due_ms, b"before"))
-        ids = ["first", "a", "taken", "b", "a", "c"]
-        with node.threads.held("_write"):
-            requests = [await client.publish_later(event(name, due_ms)) for name in ids]
-            await node.wait(1)
-        responses: list[object] = []
-        for request in requests:
-            try:
-                response = await client.reply(request)
-            except Conflict as error:
-                responses.append(type(error))
-            else:
-                assert isinstance(response, m.Published)
-                responses.append((response.first_offset, response.duplicates))
-        assert responses == [(1, b""), (2, b""), Conflict, (3, b""), (2, b"\x01"), (4, b"")]
-        assert (await client.get("b")).offset == 3
-        await node.stop()
-        published = [r.offsets for r in open_log(node.disk).scan() if r.kind == Kind.PUBLISH]
-        assert sum(published) == 5
-        assert len(published) < 5
+async def test_each_publish_of_a_coalesced_record_gets_its_own_response(node, client):
+    due_ms = node.now_ms + 9000
+    await client.publish(event("taken", due_ms, b"before"))
+    ids = ["first", "a", "taken", "b", "a", "c"]
+    with node.threads.held("_write"):
+        requests = [await client.publish_later(event(name, due_ms)) for name in ids]
+        await node.wait(1)
+    responses: list[object] = []
+    for request in requests:
+        try:
+            response = await client.reply(request)
+        except Conflict as error:
+            responses.append(type(error))
+        else:
+            assert isinstance(response, m.Published)
+            responses.append((response.first_offset, response.duplicates))
+    assert responses == [(1, b""), (2, b""), Conflict, (3, b""), (2, b"\x01"), (4, b"")]
+    assert (await client.get("b")).offset == 3
+    await node.stop()
+    published = [r.offsets for r in open_log(node.disk).scan() if r.kind == Kind.PUBLISH]
+    assert sum(published) == 5
+    assert len(published) < 5
 
 
 @pytest.mark.parametrize("size", [1, 16_000, 20_000])
@@ -112,15 +110,14 @@ async def test_each_publish_of_a_coalesced_record_gets_its_own_response(clock):
     ],
 )
 async def test_publishes_of_the_same_write_group_keep_their_order_and_are_deduplicated(
-    clock, size, requests, offsets
+    node, client, size, requests, offsets
 ):
-    async with topic_broker(clock) as (node, client):
-        with node.threads.held("_write"):
-            await client.publish_later(event("first"))
-            await node.wait(1)
-            sent = [
-                await client.publish_later(*(event(name, payload=bytes(size)) for name in names))
-                for names in requests.split()
-            ]
-            await node.wait(1)
-        assert [(await client.reply(request)).first_offset for request in sent] == offsets
+    with node.threads.held("_write"):
+        await client.publish_later(event("first"))
+        await node.wait(1)
+        sent = [
+            await client.publish_later(*(event(name, payload=bytes(size)) for name in names))
+            for names in requests.split()
+        ]
+        await node.wait(1)
+    assert [(await client.reply(request)).first_offset for request in sent] == offsets

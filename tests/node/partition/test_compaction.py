@@ -17,6 +17,7 @@ from tests.node.backup.support import source
 from tests.node.groups.test_erasure import CANARY, finished, holders
 from tests.node.partition.support import DAY_MS, HOW, NODE
 from tests.node.partition.test_key_index import FAR_MS, reopen, state
+from tests.support.fixtures import fixture_of, parts_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
 from tests.support.kafka import kafka_broker, record, records_in
@@ -76,59 +77,59 @@ async def consumed(db, group="g", **options):
     return got
 
 
+running = fixture_of(compacted)
+node, db, expected = parts_of("running", 3)
+
+
 @HOW
-async def test_a_replay_finds_the_last_event_of_each_key_in_its_place(autojump_clock, how):
-    async with compacted(autojump_clock) as (node, db, expected):
-        assert len(expected) < 21
-        for _ in range(2):
-            assert await rows(db) == expected
-            for by in ("offset", "published", "scheduled"):
-                assert [row[1:] for row in await rows(db, by)] == [row[1:] for row in expected]
-            assert await rows(db, key="k0") == [row for row in expected if row[2] == b"k0"]
-            await reopen(node, how)
+async def test_a_replay_finds_the_last_event_of_each_key_in_its_place(node, db, expected, how):
+    assert len(expected) < 21
+    for _ in range(2):
+        assert await rows(db) == expected
+        for by in ("offset", "published", "scheduled"):
+            assert [row[1:] for row in await rows(db, by)] == [row[1:] for row in expected]
+        assert await rows(db, key="k0") == [row for row in expected if row[2] == b"k0"]
+        await reopen(node, how)
 
 
 @pytest.mark.parametrize("mode", ["ordered", "shared", "keyed", "fair"])
-async def test_a_new_group_gets_the_kept_events_and_then_the_new_ones(autojump_clock, mode):
-    async with compacted(autojump_clock) as (_, db, expected):
-        await db.publish("t", b"new", key="k0")
-        got = await consumed(db, mode=mode)
-        assert sorted(got) == [*expected, (300, 300, b"k0", b"new")]
-        assert (await db.group("t", "g")).lag == 0
+async def test_a_new_group_gets_the_kept_events_and_then_the_new_ones(db, expected, mode):
+    await db.publish("t", b"new", key="k0")
+    got = await consumed(db, mode=mode)
+    assert sorted(got) == [*expected, (300, 300, b"k0", b"new")]
+    assert (await db.group("t", "g")).lag == 0
 
 
-async def test_a_time_selects_among_the_kept_events(autojump_clock):
-    async with compacted(autojump_clock) as (node, db, _):
-        since_ms = node.now_ms
-        await update(db, keys=3, seed=1)
-        await trio.sleep(PASS_S)
-        later = [row for row in await rows(db) if row[3].startswith(b"1/")]
-        assert len(later) == 3
-        assert await rows(db, start=since_ms) == later
-        assert [row[1] for row in await rows(db, "published", start=since_ms)] == [
-            row[1] for row in later
-        ]
-        assert len(await rows(db, end=since_ms)) == len(await rows(db)) - 3
-        assert await consumed(db, start=since_ms) == later
+async def test_a_time_selects_among_the_kept_events(node, db):
+    since_ms = node.now_ms
+    await update(db, keys=3, seed=1)
+    await trio.sleep(PASS_S)
+    later = [row for row in await rows(db) if row[3].startswith(b"1/")]
+    assert len(later) == 3
+    assert await rows(db, start=since_ms) == later
+    assert [row[1] for row in await rows(db, "published", start=since_ms)] == [
+        row[1] for row in later
+    ]
+    assert len(await rows(db, end=since_ms)) == len(await rows(db)) - 3
+    assert await consumed(db, start=since_ms) == later
 
 
-async def test_pending_events_and_events_without_a_key_stay(autojump_clock):
-    async with compacted(autojump_clock) as (node, db, _):
-        await db.publish("t", b"later", message_id="later", key="k0", after=100)
-        await db.publish("t", b"far", key="k0", at=FAR_MS)
-        for payload in (b"", b"no key"):
-            await db.publish("t", payload)
-        await update(db, seed=1)
-        await trio.sleep(PASS_S)
-        assert state(node).index.log.start_offset > 303
-        assert [e.payload async for e in db.pending("t", key="k0")] == [b"later", b"far"]
-        await trio.sleep(100)
-        for n in range(40):
-            await db.publish("t", b"x" * 200, key="filler", message_id=f"f{n}")
-        await trio.sleep(PASS_S)
-        found = await rows(db)
-        assert [row[3] for row in found if row[2] == b"k0"] == [b"later"]
-        assert [row[3] for row in found if row[2] is None] == [b"", b"no key"]
+async def test_pending_events_and_events_without_a_key_stay(node, db):
+    await db.publish("t", b"later", message_id="later", key="k0", after=100)
+    await db.publish("t", b"far", key="k0", at=FAR_MS)
+    for payload in (b"", b"no key"):
+        await db.publish("t", payload)
+    await update(db, seed=1)
+    await trio.sleep(PASS_S)
+    assert state(node).index.log.start_offset > 303
+    assert [e.payload async for e in db.pending("t", key="k0")] == [b"later", b"far"]
+    await trio.sleep(100)
+    for n in range(40):
+        await db.publish("t", b"x" * 200, key="filler", message_id=f"f{n}")
+    await trio.sleep(PASS_S)
+    found = await rows(db)
+    assert [row[3] for row in found if row[2] == b"k0"] == [b"later"]
+    assert [row[3] for row in found if row[2] is None] == [b"", b"no key"]
 
 
 async def test_a_tombstone_removes_its_key_and_later_itself(autojump_clock):
@@ -158,15 +159,14 @@ async def test_retention_applies_only_if_the_policy_says_so(autojump_clock, clea
         assert await rows(db) == (expected if left else [])
 
 
-async def test_a_topic_that_is_no_longer_compacted_follows_its_retention(autojump_clock):
-    async with compacted(autojump_clock) as (node, db, expected):
-        await db.update_topic("t", cleanup="delete", retention_ms="2d")
-        assert await rows(db) == expected
-        for _ in range(2):
-            await node.advance(3 * DAY_MS)
-            await trio.sleep(3600)
-        await db.publish("t", b"new")
-        assert await rows(db) == await consumed(db) == [(300, 300, None, b"new")]
+async def test_a_topic_that_is_no_longer_compacted_follows_its_retention(node, db, expected):
+    await db.update_topic("t", cleanup="delete", retention_ms="2d")
+    assert await rows(db) == expected
+    for _ in range(2):
+        await node.advance(3 * DAY_MS)
+        await trio.sleep(3600)
+    await db.publish("t", b"new")
+    assert await rows(db) == await consumed(db) == [(300, 300, None, b"new")]
 
 
 async def test_a_group_that_is_behind_gets_every_event(autojump_clock):
@@ -193,13 +193,12 @@ async def test_a_slow_replay_goes_on_through_a_compaction(autojump_clock):
         assert len(seen) < 400
 
 
-async def test_the_log_stays_within_three_times_its_live_size(autojump_clock):
-    async with compacted(autojump_clock) as (node, db, _):
-        for seed in range(1, 9):
-            await update(db, 100, keys=100, seed=seed)
-            await trio.sleep(PASS_S)
-            log, live = state(node).index.log, 125 * len(latest(await rows(db)))
-            assert log.end_lsn - log.start_lsn < 3 * live + 3000
+async def test_the_log_stays_within_three_times_its_live_size(node, db):
+    for seed in range(1, 9):
+        await update(db, 100, keys=100, seed=seed)
+        await trio.sleep(PASS_S)
+        log, live = state(node).index.log, 125 * len(latest(await rows(db)))
+        assert log.end_lsn - log.start_lsn < 3 * live + 3000
 
 
 async def test_an_erased_key_leaves_a_compacted_topic(autojump_clock):

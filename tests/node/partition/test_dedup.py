@@ -23,98 +23,90 @@ def offsets(reply: m.Published, n: int) -> list[tuple[int, bool]]:
     return list(zip(array("q", reply.offsets), map(bool, reply.duplicates), strict=True))
 
 
-async def test_a_repeated_publish_is_answered_with_the_original_offset(clock):
-    async with topic_broker(clock) as (_, client):
-        a, b, c = (event(name, FAR_MS) for name in "abc")
-        assert offsets(await client.publish(a, b), 2) == [(0, False), (1, False)]
-        again = await client.publish(b, c, a)
-        assert offsets(again, 3) == [(1, True), (2, False), (0, True)]
-        assert offsets(await client.publish(c), 1) == [(2, True)]
+async def test_a_repeated_publish_is_answered_with_the_original_offset(client):
+    a, b, c = (event(name, FAR_MS) for name in "abc")
+    assert offsets(await client.publish(a, b), 2) == [(0, False), (1, False)]
+    again = await client.publish(b, c, a)
+    assert offsets(again, 3) == [(1, True), (2, False), (0, True)]
+    assert offsets(await client.publish(c), 1) == [(2, True)]
 
 
-async def test_duplicates_in_one_batch_are_one_event(clock):
-    async with topic_broker(clock) as (_, client):
-        a, b = event("a", FAR_MS), event("b", FAR_MS)
-        reply = await client.publish(a, a, b, a)
-        assert offsets(reply, 4) == [(0, False), (0, True), (1, False), (0, True)]
-        assert offsets(await client.publish(event("c")), 1) == [(2, False)]
+async def test_duplicates_in_one_batch_are_one_event(client):
+    a, b = event("a", FAR_MS), event("b", FAR_MS)
+    reply = await client.publish(a, a, b, a)
+    assert offsets(reply, 4) == [(0, False), (0, True), (1, False), (0, True)]
+    assert offsets(await client.publish(event("c")), 1) == [(2, False)]
 
 
-async def test_duplicates_across_batches_of_one_write_group_are_one_event(clock):
-    async with topic_broker(clock) as (node, client):
-        a, b = event("a", FAR_MS), event("b", FAR_MS)
-        with node.threads.held("_write"):
-            await client.publish_later(event("first", FAR_MS))
-            await client.drain(1)
-            waiting = [await client.publish_later(*rows) for rows in ([a], [b, a], [a])]
-            await client.drain(1)
-        replies = [await client.reply(request) for request in waiting]
-        assert [getattr(r, "first_offset", None) for r in replies] == [1, 2, 1]
-        assert offsets(replies[1], 2) == [(2, False), (1, True)]
+async def test_duplicates_across_batches_of_one_write_group_are_one_event(node, client):
+    a, b = event("a", FAR_MS), event("b", FAR_MS)
+    with node.threads.held("_write"):
+        await client.publish_later(event("first", FAR_MS))
+        await client.drain(1)
+        waiting = [await client.publish_later(*rows) for rows in ([a], [b, a], [a])]
+        await client.drain(1)
+    replies = [await client.reply(request) for request in waiting]
+    assert [getattr(r, "first_offset", None) for r in replies] == [1, 2, 1]
+    assert offsets(replies[1], 2) == [(2, False), (1, True)]
 
 
-async def test_now_is_relative_without_the_relative_flag(clock):
+async def test_now_is_relative_without_the_relative_flag(node, client):
     """A client in another language may leave the flag out: its retry is still a duplicate."""
-    async with topic_broker(clock) as (node, client):
-        bare = event("a")._replace(flags=0)
-        assert offsets(await client.publish(bare), 1) == [(0, False)]
-        await node.wait(5000)
-        assert offsets(await client.publish(bare), 1) == [(0, True)]
+    bare = event("a")._replace(flags=0)
+    assert offsets(await client.publish(bare), 1) == [(0, False)]
+    await node.wait(5000)
+    assert offsets(await client.publish(bare), 1) == [(0, True)]
 
 
-async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_stored(clock):
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("a", FAR_MS, b"one"))
-        for other in (
-            event("a", FAR_MS, b"two"),
-            event("a", FAR_MS + 1, b"one"),
-            event("a", FAR_MS, b"one", key=b"k"),
-            event("a", FAR_MS, b"one", meta={"k": 1}),
-            event("a", FAR_MS, b"ne", key=b"o"),
-        ):
-            with pytest.raises(Conflict, match="'a'"):
-                await client.publish(event("new", FAR_MS), other)
-        with pytest.raises(Conflict, match="'twin'"):
-            await client.publish(event("twin", FAR_MS, b"1"), event("twin", FAR_MS, b"2"))
-        assert (await client.get("new")).state == (await client.get("twin")).state == ""
-        assert offsets(await client.publish(event("b", FAR_MS)), 1) == [(1, False)]
+async def test_different_content_under_a_known_id_is_a_conflict_and_nothing_is_stored(client):
+    await client.publish(event("a", FAR_MS, b"one"))
+    for other in (
+        event("a", FAR_MS, b"two"),
+        event("a", FAR_MS + 1, b"one"),
+        event("a", FAR_MS, b"one", key=b"k"),
+        event("a", FAR_MS, b"one", meta={"k": 1}),
+        event("a", FAR_MS, b"ne", key=b"o"),
+    ):
+        with pytest.raises(Conflict, match="'a'"):
+            await client.publish(event("new", FAR_MS), other)
+    with pytest.raises(Conflict, match="'twin'"):
+        await client.publish(event("twin", FAR_MS, b"1"), event("twin", FAR_MS, b"2"))
+    assert (await client.get("new")).state == (await client.get("twin")).state == ""
+    assert offsets(await client.publish(event("b", FAR_MS)), 1) == [(1, False)]
 
 
-async def test_a_conflict_lists_a_bounded_number_of_ids(clock):
+async def test_a_conflict_lists_a_bounded_number_of_ids(client):
     """The ids are invalid UTF-8, which makes them longer as text."""
-    async with topic_broker(clock) as (_, client):
-        names = [b"\xff" * 124 + b"%04d" % n for n in range(4000)]
-        await client.publish(*(event("x", FAR_MS)._replace(message_id=name) for name in names))
-        for count in (3, 4000):
-            rows = [event("x", FAR_MS, b"two")._replace(message_id=name) for name in names[:count]]
-            with pytest.raises(Conflict) as refusal:
-                await client.publish(event("new", FAR_MS), *rows)
-            listed = refusal.value.details["message_ids"]
-            assert listed == [name.decode(errors="replace") for name in names[: min(count, 128)]]
+    names = [b"\xff" * 124 + b"%04d" % n for n in range(4000)]
+    await client.publish(*(event("x", FAR_MS)._replace(message_id=name) for name in names))
+    for count in (3, 4000):
+        rows = [event("x", FAR_MS, b"two")._replace(message_id=name) for name in names[:count]]
+        with pytest.raises(Conflict) as refusal:
+            await client.publish(event("new", FAR_MS), *rows)
+        listed = refusal.value.details["message_ids"]
+        assert listed == [name.decode(errors="replace") for name in names[: min(count, 128)]]
 
 
-async def test_a_conflict_does_not_affect_the_rest_of_its_write_group(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", FAR_MS, b"one"))
-        with node.threads.held("_write"):
-            await client.publish_later(event("b", FAR_MS))
-            await client.drain(1)
-            bad = await client.publish_later(event("c", FAR_MS), event("a", FAR_MS, b"two"))
-            good = await client.publish_later(event("d", FAR_MS))
-            await client.drain(1)
-        with pytest.raises(Conflict):
-            await client.reply(bad)
-        assert await client.reply(good) == m.Published(good, 2)
+async def test_a_conflict_does_not_affect_the_rest_of_its_write_group(node, client):
+    await client.publish(event("a", FAR_MS, b"one"))
+    with node.threads.held("_write"):
+        await client.publish_later(event("b", FAR_MS))
+        await client.drain(1)
+        bad = await client.publish_later(event("c", FAR_MS), event("a", FAR_MS, b"two"))
+        good = await client.publish_later(event("d", FAR_MS))
+        await client.drain(1)
+    with pytest.raises(Conflict):
+        await client.reply(bad)
+    assert await client.reply(good) == m.Published(good, 2)
 
 
 @pytest.mark.parametrize("relative", [True, False])
-async def test_a_retry_of_a_relative_time_is_a_duplicate(clock, relative):
-    async with topic_broker(clock) as (node, client):
-        first = event("a", node.now_ms + 5000, relative=True) if relative else event("a")
-        await client.publish(first)
-        await node.advance(100)
-        second = event("a", node.now_ms + 5000, relative=True) if relative else event("a")
-        assert offsets(await client.publish(second), 1) == [(0, True)]
+async def test_a_retry_of_a_relative_time_is_a_duplicate(node, client, relative):
+    first = event("a", node.now_ms + 5000, relative=True) if relative else event("a")
+    await client.publish(first)
+    await node.advance(100)
+    second = event("a", node.now_ms + 5000, relative=True) if relative else event("a")
+    assert offsets(await client.publish(second), 1) == [(0, True)]
 
 
 async def test_an_id_is_free_again_when_its_window_has_passed(clock):
@@ -139,23 +131,22 @@ async def test_an_id_that_was_used_again_dedups_after_its_first_use_is_collected
 
 
 @pytest.mark.parametrize("views", ["kept", "deleted"])
-async def test_ids_outlast_a_clock_jump_that_is_corrected(clock, views):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS))
-        node.step_clock(10 * DAY_MS)
-        await node.advance(31_000)
-        assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, False)]
-        await node.advance(31_000)
-        node.step_clock(-10 * DAY_MS)
-        await node.stop()
-        if views == "deleted":
-            node.views.discard()
-        await node.start()
-        await client.reconnect()
-        assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, True)]
-        assert offsets(await client.publish(event("a", START_MS)), 1) == [(0, True)]
-        await node.advance(31_000)
-        assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, True)]
+async def test_ids_outlast_a_clock_jump_that_is_corrected(node, client, views):
+    await client.publish(event("a", START_MS))
+    node.step_clock(10 * DAY_MS)
+    await node.advance(31_000)
+    assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, False)]
+    await node.advance(31_000)
+    node.step_clock(-10 * DAY_MS)
+    await node.stop()
+    if views == "deleted":
+        node.views.discard()
+    await node.start()
+    await client.reconnect()
+    assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, True)]
+    assert offsets(await client.publish(event("a", START_MS)), 1) == [(0, True)]
+    await node.advance(31_000)
+    assert offsets(await client.publish(event("b", START_MS)), 1) == [(1, True)]
 
 
 async def test_a_clock_that_was_ahead_for_a_while_frees_no_id(clock):
@@ -188,32 +179,29 @@ async def test_a_window_can_be_made_longer(clock):
 
 
 @pytest.mark.parametrize("how", ["restart", "views deleted", "crash", "crash twice"])
-async def test_ids_are_known_after_any_restart(clock, how):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("saved", FAR_MS))
-        await node.advance(31_000)
-        await client.publish(event("not saved", FAR_MS), event("past"))
-        if how == "crash twice":
-            await node.crash()
-            await node.start()
-        await restart(node, client, how.removesuffix(" twice"))
-        reply = await client.publish(
-            event("past"), event("saved", FAR_MS), event("new"), event("not saved", FAR_MS)
-        )
-        assert offsets(reply, 4) == [(2, True), (0, True), (3, False), (1, True)]
+async def test_ids_are_known_after_any_restart(node, client, how):
+    await client.publish(event("saved", FAR_MS))
+    await node.advance(31_000)
+    await client.publish(event("not saved", FAR_MS), event("past"))
+    if how == "crash twice":
+        await node.crash()
+        await node.start()
+    await restart(node, client, how.removesuffix(" twice"))
+    reply = await client.publish(
+        event("past"), event("saved", FAR_MS), event("new"), event("not saved", FAR_MS)
+    )
+    assert offsets(reply, 4) == [(2, True), (0, True), (3, False), (1, True)]
 
 
-async def test_the_same_id_in_another_topic_is_another_event(clock):
-    async with topic_broker(clock) as (_, client):
-        await client.create_topic("u")
-        await client.publish(event("a"))
-        assert offsets(await client.publish(event("a", FAR_MS), topic="u"), 1) == [(0, False)]
+async def test_the_same_id_in_another_topic_is_another_event(client):
+    await client.create_topic("u")
+    await client.publish(event("a"))
+    assert offsets(await client.publish(event("a", FAR_MS), topic="u"), 1) == [(0, False)]
 
 
-async def test_a_batch_of_only_duplicates_writes_nothing(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", FAR_MS))
-        writes = node.disk.calls.count("pwrite")
-        rows = encode_batch([event("a", FAR_MS)] * 3)
-        await client.call(m.Publish, "t", 0, memoryview(rows))
-        assert node.disk.calls.count("pwrite") == writes
+async def test_a_batch_of_only_duplicates_writes_nothing(node, client):
+    await client.publish(event("a", FAR_MS))
+    writes = node.disk.calls.count("pwrite")
+    rows = encode_batch([event("a", FAR_MS)] * 3)
+    await client.call(m.Publish, "t", 0, memoryview(rows))
+    assert node.disk.calls.count("pwrite") == writes

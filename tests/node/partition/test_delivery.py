@@ -14,124 +14,114 @@ from tests.support.in_process import START_MS, topic_broker
 from tests.support.raw_client import event
 
 
-async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(clock):
+async def test_an_event_is_delivered_as_published_and_not_again_after_its_ack(node, client):
     """Check guarantees I2 and I8."""
-    async with topic_broker(clock) as (node, client):
-        published_ms = node.now_ms
-        due_ms = published_ms + 5000
-        await client.publish(event("a", due_ms, b"\x00bytes", key=b"k", meta={"m": 1}))
-        await client.subscribe()
-        got = await client.next_event()
-        assert (got.message_id, got.payload, got.key, got.meta) == (
-            "a",
-            b"\x00bytes",
-            b"k",
-            {"m": 1},
-        )
-        assert (got.offset, got.position, got.attempt) == (0, 0, 1)
-        assert (got.schedule_ts, got.published_ms, got.sent_ms) == (due_ms, published_ms, due_ms)
-        await client.ack(got)
-        assert await client.drain(120_000) == []
+    published_ms = node.now_ms
+    due_ms = published_ms + 5000
+    await client.publish(event("a", due_ms, b"\x00bytes", key=b"k", meta={"m": 1}))
+    await client.subscribe()
+    got = await client.next_event()
+    assert (got.message_id, got.payload, got.key, got.meta) == (
+        "a",
+        b"\x00bytes",
+        b"k",
+        {"m": 1},
+    )
+    assert (got.offset, got.position, got.attempt) == (0, 0, 1)
+    assert (got.schedule_ts, got.published_ms, got.sent_ms) == (due_ms, published_ms, due_ms)
+    await client.ack(got)
+    assert await client.drain(120_000) == []
 
 
-async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.subscribe()
-        stored_ms = node.now_ms
-        await client.publish(event("now"), event("past", 1), event("before 1970", -5))
-        got = await client.events(3)
-        assert {d.message_id: d.schedule_ts for d in got} == {
-            "before 1970": -5,
-            "past": 1,
-            "now": stored_ms,
-        }
-        assert {d.arrived_ms for d in got} == {stored_ms}
+async def test_an_event_without_a_time_or_with_a_past_one_fires_at_once(node, client):
+    await client.subscribe()
+    stored_ms = node.now_ms
+    await client.publish(event("now"), event("past", 1), event("before 1970", -5))
+    got = await client.events(3)
+    assert {d.message_id: d.schedule_ts for d in got} == {
+        "before 1970": -5,
+        "past": 1,
+        "now": stored_ms,
+    }
+    assert {d.arrived_ms for d in got} == {stored_ms}
 
 
-async def test_events_fire_in_order_of_due_time_then_offset(clock):
+async def test_events_fire_in_order_of_due_time_then_offset(client):
     """Check guarantee I6."""
-    async with topic_broker(clock) as (_, client):
-        later, sooner = START_MS + 2000, START_MS + 1000
-        await client.publish(event("c", later), event("a", sooner))
-        await client.publish(event("b", sooner), event("d", later))
-        await client.subscribe()
-        got = await client.events(4)
-        assert [d.message_id for d in got] == ["a", "b", "c", "d"]
-        assert [d.position for d in got] == [0, 1, 2, 3]
-        assert [d.arrived_ms for d in got] == [sooner, sooner, later, later]
+    later, sooner = START_MS + 2000, START_MS + 1000
+    await client.publish(event("c", later), event("a", sooner))
+    await client.publish(event("b", sooner), event("d", later))
+    await client.subscribe()
+    got = await client.events(4)
+    assert [d.message_id for d in got] == ["a", "b", "c", "d"]
+    assert [d.position for d in got] == [0, 1, 2, 3]
+    assert [d.arrived_ms for d in got] == [sooner, sooner, later, later]
 
 
-async def test_each_timer_fires_on_its_exact_millisecond(clock):
-    async with topic_broker(clock) as (_, client):
-        dues = [START_MS + 1 + i * 37 for i in range(700)]
-        await client.publish(*(event(f"e{i}", due) for i, due in enumerate(dues)))
-        await client.subscribe()
-        got = await client.events(700)
-        assert [d.schedule_ts for d in got] == dues
-        assert [d.arrived_ms for d in got] == dues
+async def test_each_timer_fires_on_its_exact_millisecond(client):
+    dues = [START_MS + 1 + i * 37 for i in range(700)]
+    await client.publish(*(event(f"e{i}", due) for i, due in enumerate(dues)))
+    await client.subscribe()
+    got = await client.events(700)
+    assert [d.schedule_ts for d in got] == dues
+    assert [d.arrived_ms for d in got] == dues
 
 
-async def test_a_fired_event_waits_for_a_subscriber(clock):
+async def test_a_fired_event_waits_for_a_subscriber(node, client):
     """Check guarantee I4."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS + 1000))
-        await node.advance(3_600_000)
-        await client.reconnect()
-        await client.subscribe()
-        assert (await client.next_event()).message_id == "a"
+    await client.publish(event("a", START_MS + 1000))
+    await node.advance(3_600_000)
+    await client.reconnect()
+    await client.subscribe()
+    assert (await client.next_event()).message_id == "a"
 
 
-async def test_each_group_gets_every_event(clock):
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("a"))
-        for group in ("g1", "g2"):
-            await client.subscribe(group)
-            await client.ack(await client.next_event())
+async def test_each_group_gets_every_event(client):
+    await client.publish(event("a"))
+    for group in ("g1", "g2"):
+        await client.subscribe(group)
+        await client.ack(await client.next_event())
 
 
-async def test_credit_is_never_exceeded(clock):
-    async with topic_broker(clock) as (_, client):
-        await client.publish(*(event(f"e{i}") for i in range(20)))
-        subscription = await client.subscribe(credit=3)
-        first = await client.drain(10_000)
-        assert [d.offset for d in first] == [0, 1, 2]
-        await client.ack(*first)
-        assert await client.drain(10_000) == []
-        await client.post(m.Credit(subscription, 2))
-        await client.post(m.Credit(subscription, 3))
-        assert [d.offset for d in await client.drain(10_000)] == [3, 4, 5, 6, 7]
+async def test_credit_is_never_exceeded(client):
+    await client.publish(*(event(f"e{i}") for i in range(20)))
+    subscription = await client.subscribe(credit=3)
+    first = await client.drain(10_000)
+    assert [d.offset for d in first] == [0, 1, 2]
+    await client.ack(*first)
+    assert await client.drain(10_000) == []
+    await client.post(m.Credit(subscription, 2))
+    await client.post(m.Credit(subscription, 3))
+    assert [d.offset for d in await client.drain(10_000)] == [3, 4, 5, 6, 7]
 
 
-async def test_no_credit_no_delivery(clock):
-    async with topic_broker(clock) as (_, client):
-        subscription = await client.subscribe(credit=0)
-        await client.publish(event("a"))
-        assert await client.drain(1000) == []
-        await client.post(m.Credit(subscription, 1))
-        assert (await client.next_event()).message_id == "a"
+async def test_no_credit_no_delivery(client):
+    subscription = await client.subscribe(credit=0)
+    await client.publish(event("a"))
+    assert await client.drain(1000) == []
+    await client.post(m.Credit(subscription, 1))
+    assert (await client.next_event()).message_id == "a"
 
 
-async def test_large_and_many_events_arrive_whole(clock):
-    async with topic_broker(clock) as (_, client):
-        payloads = [bytes([i]) * (700_000 + i) for i in range(6)] + [b"x" * (4 << 20)]
-        for i, payload in enumerate(payloads):
-            await client.publish(event(f"e{i}", payload=payload))
-        await client.subscribe()
-        assert [d.payload for d in await client.events(len(payloads))] == payloads
+async def test_large_and_many_events_arrive_whole(client):
+    payloads = [bytes([i]) * (700_000 + i) for i in range(6)] + [b"x" * (4 << 20)]
+    for i, payload in enumerate(payloads):
+        await client.publish(event(f"e{i}", payload=payload))
+    await client.subscribe()
+    assert [d.payload for d in await client.events(len(payloads))] == payloads
 
 
-async def test_get_reports_unknown_pending_and_fired_events(clock):
-    async with topic_broker(clock) as (node, client):
-        assert (await client.get("a")).state == ""
-        published_ms = node.now_ms
-        await client.publish(event("a", START_MS + 60_000))
-        pending = await client.get("a")
-        assert (pending.state, pending.offset, pending.published_ms) == ("pending", 0, published_ms)
-        await node.advance(59_000)
-        await client.reconnect()
-        assert (await client.get("a")).state == "pending"
-        await node.advance(1000)
-        assert (await client.get("a")).state == "fired"
+async def test_get_reports_unknown_pending_and_fired_events(node, client):
+    assert (await client.get("a")).state == ""
+    published_ms = node.now_ms
+    await client.publish(event("a", START_MS + 60_000))
+    pending = await client.get("a")
+    assert (pending.state, pending.offset, pending.published_ms) == ("pending", 0, published_ms)
+    await node.advance(59_000)
+    await client.reconnect()
+    assert (await client.get("a")).state == "pending"
+    await node.advance(1000)
+    assert (await client.get("a")).state == "fired"
 
 
 async def test_each_partition_has_its_own_offsets_and_positions(clock):
@@ -148,26 +138,24 @@ async def test_each_partition_has_its_own_offsets_and_positions(clock):
         ]
 
 
-async def test_an_unknown_topic_partition_or_subscription_is_not_found(clock):
-    async with topic_broker(clock) as (_, client):
-        with pytest.raises(NotFound, match="no topic 'nope'"):
-            await client.publish(event("a"), topic="nope")
-        with pytest.raises(NotFound, match="has 1 partitions; there is no partition 1"):
-            await client.publish(event("a"), partition=1)
-        with pytest.raises(NotFound, match="no topic 'nope'"):
-            await client.subscribe(topic="nope")
-        with pytest.raises(NotFound, match="no subscription 99"):
-            await client.call(m.Ack, 99, 0, memoryview(bytes(16)))
+async def test_an_unknown_topic_partition_or_subscription_is_not_found(client):
+    with pytest.raises(NotFound, match="no topic 'nope'"):
+        await client.publish(event("a"), topic="nope")
+    with pytest.raises(NotFound, match="has 1 partitions; there is no partition 1"):
+        await client.publish(event("a"), partition=1)
+    with pytest.raises(NotFound, match="no topic 'nope'"):
+        await client.subscribe(topic="nope")
+    with pytest.raises(NotFound, match="no subscription 99"):
+        await client.call(m.Ack, 99, 0, memoryview(bytes(16)))
 
 
-async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(clock):
-    async with topic_broker(clock) as (_, client):
-        assert await client.create_topic("new", 2, max_attempts=3)
-        assert not await client.create_topic("new", 2, max_attempts=3)
-        with pytest.raises(InvalidArgument, match="colour"):
-            await client.create_topic("other", 1, colour=3)
-        names = [topic.name for topic in (await client.call(m.ListTopics)).topics]
-        assert names == ["new", "t"]
+async def test_topic_creation_is_idempotent_and_rejects_unknown_settings(client):
+    assert await client.create_topic("new", 2, max_attempts=3)
+    assert not await client.create_topic("new", 2, max_attempts=3)
+    with pytest.raises(InvalidArgument, match="colour"):
+        await client.create_topic("other", 1, colour=3)
+    names = [topic.name for topic in (await client.call(m.ListTopics)).topics]
+    assert names == ["new", "t"]
 
 
 async def test_a_long_backlog_is_sent_in_turns(clock, monkeypatch):

@@ -23,39 +23,36 @@ LOG = "/data/partitions/1-0/00000000000000000000.log"
 @pytest.mark.parametrize("call", ["pwrite", "fdatasync"])
 @pytest.mark.parametrize("is_async", [False, True])
 async def test_the_first_failed_write_or_sync_stops_the_node_without_a_response(
-    clock, call, is_async
+    node, client, call, is_async
 ):
-    async with topic_broker(clock) as (node, client):
-        node.threads.has_async_fsync = is_async
-        await client.publish(event("a", START_MS + 60_000))
-        node.disk.fail_at(["pwrite", "fdatasync"].index(call) + 1)
-        request = await client.publish_later(event("b", START_MS + 60_000))
-        with pytest.raises(trio.EndOfChannel):
-            await client.reply(request)
-        [failed] = await node.failure()
-        assert isinstance(failed, LogFailed)
-        assert "injected" in str(failed) or "Input/output error" in str(failed)
-        await restart(node, client, "crash")
-        await client.subscribe()
-        assert (await client.next_event()).message_id == "a"
+    node.threads.has_async_fsync = is_async
+    await client.publish(event("a", START_MS + 60_000))
+    node.disk.fail_at(["pwrite", "fdatasync"].index(call) + 1)
+    request = await client.publish_later(event("b", START_MS + 60_000))
+    with pytest.raises(trio.EndOfChannel):
+        await client.reply(request)
+    [failed] = await node.failure()
+    assert isinstance(failed, LogFailed)
+    assert "injected" in str(failed) or "Input/output error" in str(failed)
+    await restart(node, client, "crash")
+    await client.subscribe()
+    assert (await client.next_event()).message_id == "a"
 
 
-async def test_a_failed_sync_is_not_tried_again(clock):
+async def test_a_failed_sync_is_not_tried_again(node, client):
     """A second fsync would succeed although the data is not on disk."""
-    async with topic_broker(clock) as (node, client):
-        node.disk.fail_at(2)
-        await client.publish_later(event("a"))
-        await node.failure()
-        assert node.disk.calls[-2:] == ["pwrite", "fdatasync"]
+    node.disk.fail_at(2)
+    await client.publish_later(event("a"))
+    await node.failure()
+    assert node.disk.calls[-2:] == ["pwrite", "fdatasync"]
 
 
-async def test_a_failed_metadata_write_ends_the_node_too(clock):
-    async with topic_broker(clock) as (node, client):
-        node.disk.fail_at(1)
-        with pytest.raises(trio.EndOfChannel):
-            await client.create_topic("u")
-        assert any(isinstance(e, MetadataFailedError) for e in await node.failure())
-        await node.crash()
+async def test_a_failed_metadata_write_ends_the_node_too(node, client):
+    node.disk.fail_at(1)
+    with pytest.raises(trio.EndOfChannel):
+        await client.create_topic("u")
+    assert any(isinstance(e, MetadataFailedError) for e in await node.failure())
+    await node.crash()
 
 
 async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recoverably(clock):
@@ -77,24 +74,23 @@ async def test_a_disk_error_at_any_step_of_topic_creation_stops_the_node_recover
     assert n > 20
 
 
-async def test_corruption_inside_the_log_prevents_startup_and_changes_nothing(clock):
+async def test_corruption_inside_the_log_prevents_startup_and_changes_nothing(node, client):
     """Check guarantee I14."""
-    async with topic_broker(clock) as (node, client):
-        for i in range(10):
-            await client.publish(event(f"e{i}", START_MS + 10**6, b"x" * 100))
-        await node.stop()
-        at = node.disk.size(LOG) // 2
-        whole = node.disk.read_file(LOG)
-        node.disk.damage(LOG, at, bytes([whole[at] ^ 1]))
-        with pytest.raises(LogCorrupt, match="1-0"):
-            await node.start()
-        node.disk.damage(LOG, at, whole[at : at + 1])
-        assert node.disk.read_file(LOG) == whole
+    for i in range(10):
+        await client.publish(event(f"e{i}", START_MS + 10**6, b"x" * 100))
+    await node.stop()
+    at = node.disk.size(LOG) // 2
+    whole = node.disk.read_file(LOG)
+    node.disk.damage(LOG, at, bytes([whole[at] ^ 1]))
+    with pytest.raises(LogCorrupt, match="1-0"):
         await node.start()
-        await client.reconnect()
-        await client.subscribe()
-        await node.advance(START_MS + 10**6 - node.now_ms)
-        assert len(await client.events(10)) == 10
+    node.disk.damage(LOG, at, whole[at : at + 1])
+    assert node.disk.read_file(LOG) == whole
+    await node.start()
+    await client.reconnect()
+    await client.subscribe()
+    await node.advance(START_MS + 10**6 - node.now_ms)
+    assert len(await client.events(10)) == 10
 
 
 async def fill_up(client: RawClient) -> None:
@@ -132,20 +128,19 @@ async def test_a_full_disk_refuses_publishes_and_keeps_delivering(clock):
         assert (await client.next_event()).message_id == "room"
 
 
-async def test_topics_and_groups_are_refused_on_a_full_disk_and_can_be_made_later(clock):
+async def test_topics_and_groups_are_refused_on_a_full_disk_and_can_be_made_later(node, client):
     """They must be refused beforehand, because a failed metadata write stops the node."""
-    async with topic_broker(clock) as (node, client):
-        await client.subscribe("known")
-        node.disk.capacity = node.disk.used_bytes + 1000 * KB
-        with pytest.raises(Overloaded, match="no disk space"):
-            await client.create_topic("new", 3)
-        with pytest.raises(Overloaded, match="no disk space"):
-            await client.subscribe("new")
-        node.disk.capacity = 1 << 40
-        await client.publish(event("a"))
-        await client.ack(await client.next_event())
-        assert await client.create_topic("new", 3)
+    await client.subscribe("known")
+    node.disk.capacity = node.disk.used_bytes + 1000 * KB
+    with pytest.raises(Overloaded, match="no disk space"):
+        await client.create_topic("new", 3)
+    with pytest.raises(Overloaded, match="no disk space"):
         await client.subscribe("new")
+    node.disk.capacity = 1 << 40
+    await client.publish(event("a"))
+    await client.ack(await client.next_event())
+    assert await client.create_topic("new", 3)
+    await client.subscribe("new")
 
 
 async def publish_forever(client: RawClient) -> None:

@@ -33,16 +33,15 @@ def no_reads(*, nbytes: int = 0) -> Iterator[None]:
         yield
 
 
-async def test_a_failed_read_returns_an_error_and_keeps_the_connection(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS + HOUR_MS))
-        # Restart to empty the record cache.
-        await restart(node, client, "crash")
-        with no_reads(), pytest.raises(ChronosError, match="reading the log failed") as raised:
-            await client.get("a")
-        assert (raised.value.code, raised.value.retryable) == ("internal", False)
-        assert (await client.get("a")).state == "pending"
-        await client.publish(event("b", START_MS + HOUR_MS))
+async def test_a_failed_read_returns_an_error_and_keeps_the_connection(node, client):
+    await client.publish(event("a", START_MS + HOUR_MS))
+    # Restart to empty the record cache.
+    await restart(node, client, "crash")
+    with no_reads(), pytest.raises(ChronosError, match="reading the log failed") as raised:
+        await client.get("a")
+    assert (raised.value.code, raised.value.retryable) == ("internal", False)
+    assert (await client.get("a")).state == "pending"
+    await client.publish(event("b", START_MS + HOUR_MS))
 
 
 async def test_a_dead_letter_that_cannot_be_read_waits_and_the_others_do_not(clock):

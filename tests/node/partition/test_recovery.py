@@ -36,86 +36,80 @@ def snapshot(state: PartitionState, ids: list[str]) -> dict[str, object]:
     }
 
 
-async def test_events_that_came_due_during_downtime_are_delivered(clock):
+async def test_events_that_came_due_during_downtime_are_delivered(node, client):
     """Check guarantee I4."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("b", START_MS + 9000), event("a", START_MS + 5000))
-        await client.publish(event("later", START_MS + 60_000))
-        await node.crash()
-        await node.advance(30_000)
-        await node.start()
-        await client.reconnect()
-        await client.subscribe()
-        assert [d.message_id for d in await client.events(2)] == ["a", "b"]
-        later = await client.next_event()
-        assert (later.message_id, later.arrived_ms) == ("later", START_MS + 60_000)
+    await client.publish(event("b", START_MS + 9000), event("a", START_MS + 5000))
+    await client.publish(event("later", START_MS + 60_000))
+    await node.crash()
+    await node.advance(30_000)
+    await node.start()
+    await client.reconnect()
+    await client.subscribe()
+    assert [d.message_id for d in await client.events(2)] == ["a", "b"]
+    later = await client.next_event()
+    assert (later.message_id, later.arrived_ms) == ("later", START_MS + 60_000)
 
 
-async def test_events_that_fire_at_startup_belong_to_the_new_epoch(clock):
+async def test_events_that_fire_at_startup_belong_to_the_new_epoch(node, client):
     """A follower would reject a log whose epochs decrease."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS + 5000))
+    await client.publish(event("a", START_MS + 5000))
+    await node.crash()
+    await node.advance(30_000)
+    await node.start()
+    log = open_log(node.disk)
+    assert log.next_position == 1
+    epochs = [record.epoch for record in log.scan()]
+    assert epochs == sorted(epochs)
+
+
+async def test_pending_events_survive_two_crashes_in_a_row(node, client):
+    await client.publish(event("a", START_MS + 10_000))
+    for _ in range(2):
         await node.crash()
-        await node.advance(30_000)
         await node.start()
-        log = open_log(node.disk)
-        assert log.next_position == 1
-        epochs = [record.epoch for record in log.scan()]
-        assert epochs == sorted(epochs)
+    await client.reconnect()
+    await client.subscribe()
+    assert (await client.next_event()).arrived_ms == START_MS + 10_000
 
 
-async def test_pending_events_survive_two_crashes_in_a_row(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS + 10_000))
-        for _ in range(2):
-            await node.crash()
-            await node.start()
+async def test_twenty_restarts_lose_and_duplicate_nothing(node, client):
+    await client.subscribe()
+    for i in range(20):
+        await client.publish(
+            event(f"soon {i}", START_MS + 1000 * i), event(f"far {i}", START_MS + 10**6 + i)
+        )
+        got = await client.next_event()
+        assert (got.message_id, got.position, got.attempt) == (f"soon {i}", i, 1)
+        await client.ack(got)
+        await (node.stop() if i % 2 else node.crash())
+        await node.start()
         await client.reconnect()
         await client.subscribe()
-        assert (await client.next_event()).arrived_ms == START_MS + 10_000
+        assert await client.drain(100) == []
+    await node.advance(START_MS + 10**6 - node.now_ms)
+    assert [d.message_id for d in await client.events(20)] == [f"far {i}" for i in range(20)]
 
 
-async def test_twenty_restarts_lose_and_duplicate_nothing(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.subscribe()
-        for i in range(20):
-            await client.publish(
-                event(f"soon {i}", START_MS + 1000 * i), event(f"far {i}", START_MS + 10**6 + i)
-            )
-            got = await client.next_event()
-            assert (got.message_id, got.position, got.attempt) == (f"soon {i}", i, 1)
-            await client.ack(got)
-            await (node.stop() if i % 2 else node.crash())
-            await node.start()
-            await client.reconnect()
-            await client.subscribe()
-            assert await client.drain(100) == []
-        await node.advance(START_MS + 10**6 - node.now_ms)
-        assert [d.message_id for d in await client.events(20)] == [f"far {i}" for i in range(20)]
-
-
-async def test_a_settled_event_stays_settled_over_a_crash(clock):
+async def test_a_settled_event_stays_settled_over_a_crash(node, client):
     """Check guarantees I7 and I8."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(*(event(f"e{i}") for i in range(5)))
-        await client.subscribe()
-        got = await client.events(5)
-        await client.ack(got[0], got[3])
-        await restart(node, client, "crash")
-        await client.subscribe()
-        assert [d.position for d in await client.drain(100)] == [1, 2, 4]
+    await client.publish(*(event(f"e{i}") for i in range(5)))
+    await client.subscribe()
+    got = await client.events(5)
+    await client.ack(got[0], got[3])
+    await restart(node, client, "crash")
+    await client.subscribe()
+    assert [d.position for d in await client.drain(100)] == [1, 2, 4]
 
 
-async def test_attempts_are_counted_over_a_restart(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"))
-        await client.subscribe()
-        await client.nack(await client.next_event(), delay_ms=10_000)
-        due_ms = node.now_ms + 10_000
-        await restart(node, client, "crash")
-        await client.subscribe()
-        again = await client.next_event()
-        assert (again.attempt, again.arrived_ms) == (2, due_ms)
+async def test_attempts_are_counted_over_a_restart(node, client):
+    await client.publish(event("a"))
+    await client.subscribe()
+    await client.nack(await client.next_event(), delay_ms=10_000)
+    due_ms = node.now_ms + 10_000
+    await restart(node, client, "crash")
+    await client.subscribe()
+    again = await client.next_event()
+    assert (again.attempt, again.arrived_ms) == (2, due_ms)
 
 
 async def run_workload(node: Broker) -> list[str]:
@@ -195,29 +189,27 @@ async def test_a_checkpoint_during_a_write_keeps_the_timers_that_are_being_fired
 
 
 @pytest.mark.parametrize("key", [b"timer:pending", b"group:g", b"meta"])
-async def test_corrupt_views_are_rebuilt(clock, key):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"), event("b", START_MS + 10_000))
-        await client.subscribe()
-        await client.ack(await client.next_event())
-        await node.stop()
-        store = node.views.store.namespaced(LOG_ID)
-        raw = store.get(key)
-        assert raw is not None
-        store.write([(key, raw[:-1])])
-        await node.start()
-        await client.reconnect()
-        await client.subscribe()
-        assert (await client.next_event()).message_id == "b"
-        assert (await client.get("a")).state == "fired"
+async def test_corrupt_views_are_rebuilt(node, client, key):
+    await client.publish(event("a"), event("b", START_MS + 10_000))
+    await client.subscribe()
+    await client.ack(await client.next_event())
+    await node.stop()
+    store = node.views.store.namespaced(LOG_ID)
+    raw = store.get(key)
+    assert raw is not None
+    store.write([(key, raw[:-1])])
+    await node.start()
+    await client.reconnect()
+    await client.subscribe()
+    assert (await client.next_event()).message_id == "b"
+    assert (await client.get("a")).state == "fired"
 
 
-async def test_views_of_another_layout_are_rebuilt(clock, monkeypatch):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a", START_MS + 10_000))
-        await node.stop()
-        monkeypatch.setattr(states, "_VIEWS_VERSION", 99)
-        await node.start()
-        await client.reconnect()
-        await client.subscribe()
-        assert (await client.next_event()).message_id == "a"
+async def test_views_of_another_layout_are_rebuilt(node, client, monkeypatch):
+    await client.publish(event("a", START_MS + 10_000))
+    await node.stop()
+    monkeypatch.setattr(states, "_VIEWS_VERSION", 99)
+    await node.start()
+    await client.reconnect()
+    await client.subscribe()
+    assert (await client.next_event()).message_id == "a"

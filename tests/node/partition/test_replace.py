@@ -24,36 +24,34 @@ async def pending(db):
 
 
 @pytest.mark.parametrize("state", ["pending", "fired", "cancelled"])
-async def test_a_duplicate_reports_its_state_and_can_be_replaced(autojump_clock, state):
-    async with topic_broker(autojump_clock) as (node, _), node.library() as db:
-        first = await db.publish("t", b"old", message_id="a", after=0 if state == "fired" else 9)
-        if state == "cancelled":
-            await db.cancel("t", "a")
-        assert (first.state, (await db.publish("t", b"old", message_id="a")).state) == (None, state)
-        with pytest.raises(Conflict, match="replace=True"):
-            await db.publish("t", b"new", message_id="a")
-        await db.publish("t", b"new", message_id="a", after=60, replace=True)
-        await node.crash()
+async def test_a_duplicate_reports_its_state_and_can_be_replaced(node, db, state):
+    first = await db.publish("t", b"old", message_id="a", after=0 if state == "fired" else 9)
+    if state == "cancelled":
+        await db.cancel("t", "a")
+    assert (first.state, (await db.publish("t", b"old", message_id="a")).state) == (None, state)
+    with pytest.raises(Conflict, match="replace=True"):
+        await db.publish("t", b"new", message_id="a")
+    await db.publish("t", b"new", message_id="a", after=60, replace=True)
+    await node.crash()
+    await node.start()
+    assert await pending(db) == [b"new"]
+    await trio.sleep(61)
+    for order in ("fired", "scheduled"):
+        fired = [one.payload async for one in db.replay("t", by=order)]
+        assert fired == [b"old"] * (state == "fired") + [b"new"]
+
+
+async def test_a_late_retry_changes_nothing(node, client, db):
+    fires = version(1, START_MS)
+    for request in (fires, version(2), version(3)):
+        await client.call(m.Replace, *request)
+    for end in (node.crash, node.stop):
+        await end()
         await node.start()
-        assert await pending(db) == [b"new"]
-        await trio.sleep(61)
-        for order in ("fired", "scheduled"):
-            fired = [one.payload async for one in db.replay("t", by=order)]
-            assert fired == [b"old"] * (state == "fired") + [b"new"]
-
-
-async def test_a_late_retry_changes_nothing(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, client), node.library() as db:
-        fires = version(1, START_MS)
-        for request in (fires, version(2), version(3)):
-            await client.call(m.Replace, *request)
-        for end in (node.crash, node.stop):
-            await end()
-            await node.start()
-            client = await node.connect()  # noqa: PLW2901
-            assert (await client.call(m.Replace, *fires)).first_offset == 0
-            assert (await client.call(m.Replace, *version(2))).first_offset == 1
-            assert await pending(db) == [b"3"]
+        client = await node.connect()
+        assert (await client.call(m.Replace, *fires)).first_offset == 0
+        assert (await client.call(m.Replace, *version(2))).first_offset == 1
+        assert await pending(db) == [b"3"]
 
 
 async def test_any_node_replaces_and_a_new_leader_recognizes_retries(autojump_clock):

@@ -25,6 +25,7 @@ from tests.node.partition.support import (
     restart_and_wait,
     segments,
 )
+from tests.support.fixtures import fixture_of, parts_of
 from tests.support.in_process import START_MS, Broker, topic_broker
 from tests.support.partition_log import open_log
 from tests.support.raw_client import Delivery, RawClient, event
@@ -47,17 +48,20 @@ async def fired(node: Broker, client: RawClient, due: dict[str, int]) -> list[De
     return found
 
 
+running = fixture_of(topic_broker, topic=SHORT, **NODE)
+node, client = parts_of("running", 2)
+
+
 async def test_without_a_limit_nothing_is_ever_deleted(clock):
     async with topic_broker(clock, **NODE) as (node, client):
         await days(node, client, 30)
         assert first_offset(node) == 0
 
 
-async def test_segments_older_than_retention_are_deleted(clock):
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        await days(node, client, 30)
-        assert segments(node) <= 5
-        assert 30 * 4 - 5 * 8 <= first_offset(node) <= 30 * 4 - 2 * 4
+async def test_segments_older_than_retention_are_deleted(node, client):
+    await days(node, client, 30)
+    assert segments(node) <= 5
+    assert 30 * 4 - 5 * 8 <= first_offset(node) <= 30 * 4 - 2 * 4
 
 
 async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_window(clock):
@@ -72,90 +76,83 @@ async def test_retention_bytes_deletes_the_oldest_segments_outside_the_dedup_win
 
 
 @HOW
-async def test_pending_events_are_carried_and_fire_once_at_their_time(clock, how):
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        due = {f"far {n}": START_MS + (41 + n) * DAY_MS for n in range(10)}
-        rows = [event(name, at, name.encode(), key=b"k", meta={"n": 1}) for name, at in due.items()]
-        published_ms = node.now_ms
-        await client.publish(*rows)
-        await days(node, client, 20)
-        assert first_offset(node) > 10
-        await restart_and_wait(node, client, how)
-        await days(node, client, 20)
-        await restart_and_wait(node, client, how)
-        await client.subscribe("late", start="latest")
-        got = await fired(node, client, due)
-        assert [d.offset for d in got] == list(range(10))
-        assert {d.published_ms for d in got} == {published_ms}
-        assert [(d.payload, d.key, d.meta) for d in got] == [
-            (name.encode(), b"k", {"n": 1}) for name in due
-        ]
-        await node.advance(30 * DAY_MS)
-        assert await client.drain(1000) == []
+async def test_pending_events_are_carried_and_fire_once_at_their_time(node, client, how):
+    due = {f"far {n}": START_MS + (41 + n) * DAY_MS for n in range(10)}
+    rows = [event(name, at, name.encode(), key=b"k", meta={"n": 1}) for name, at in due.items()]
+    published_ms = node.now_ms
+    await client.publish(*rows)
+    await days(node, client, 20)
+    assert first_offset(node) > 10
+    await restart_and_wait(node, client, how)
+    await days(node, client, 20)
+    await restart_and_wait(node, client, how)
+    await client.subscribe("late", start="latest")
+    got = await fired(node, client, due)
+    assert [d.offset for d in got] == list(range(10))
+    assert {d.published_ms for d in got} == {published_ms}
+    assert [(d.payload, d.key, d.meta) for d in got] == [
+        (name.encode(), b"k", {"n": 1}) for name in due
+    ]
+    await node.advance(30 * DAY_MS)
+    assert await client.drain(1000) == []
 
 
 @HOW
-async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(clock, how):
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        far = START_MS + 100 * DAY_MS
-        names = ["kept", "cancelled", "moved", "moved back", "moved early"]
-        await client.publish(*(event(name, far) for name in names))
-        await change(client, "moved early", START_MS + 50 * DAY_MS)
-        await change(client, "moved back", far + 20 * DAY_MS)
-        await days(node, client, 20)
-        await restart_and_wait(node, client, how)
-        assert [(await client.get(name)).state for name in names] == ["pending"] * 5
-        assert (await client.publish(event("kept", far))).first_offset == 0
-        assert await change(client, "cancelled", None) == "cancelled"
-        assert await change(client, "moved", START_MS + 60 * DAY_MS) == "rescheduled"
-        assert await change(client, "moved back", far + 10 * DAY_MS) == "rescheduled"
-        await days(node, client, 20)
-        await restart_and_wait(node, client, how)
-        await client.subscribe("late", start="latest")
-        due = {"moved early": 50, "moved": 60, "kept": 100, "moved back": 110}
-        await fired(node, client, {name: START_MS + at * DAY_MS for name, at in due.items()})
+async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(node, client, how):
+    far = START_MS + 100 * DAY_MS
+    names = ["kept", "cancelled", "moved", "moved back", "moved early"]
+    await client.publish(*(event(name, far) for name in names))
+    await change(client, "moved early", START_MS + 50 * DAY_MS)
+    await change(client, "moved back", far + 20 * DAY_MS)
+    await days(node, client, 20)
+    await restart_and_wait(node, client, how)
+    assert [(await client.get(name)).state for name in names] == ["pending"] * 5
+    assert (await client.publish(event("kept", far))).first_offset == 0
+    assert await change(client, "cancelled", None) == "cancelled"
+    assert await change(client, "moved", START_MS + 60 * DAY_MS) == "rescheduled"
+    assert await change(client, "moved back", far + 10 * DAY_MS) == "rescheduled"
+    await days(node, client, 20)
+    await restart_and_wait(node, client, how)
+    await client.subscribe("late", start="latest")
+    due = {"moved early": 50, "moved": 60, "kept": 100, "moved back": 110}
+    await fired(node, client, {name: START_MS + at * DAY_MS for name, at in due.items()})
 
 
 @HOW
-async def test_a_slow_group_blocks_deletion_and_keeps_its_position_afterwards(clock, how):
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        await days(node, client, 1)
-        await client.subscribe("slow", credit=1)
-        held = await client.next_event()
-        await days(node, client, 20)
-        assert first_offset(node) == 0
-        await restart_and_wait(node, client, how)
-        got = await all_of(client, "slow")
-        assert [d.offset for d in got] == list(range(held.offset, 21 * 4))
-        await days(node, client, 5)
-        assert first_offset(node) > 40
-        await restart_and_wait(node, client, how)
-        assert [d.offset for d in await all_of(client, "slow")] == list(range(84, 104))
+async def test_a_slow_group_blocks_deletion_and_keeps_its_position_afterwards(node, client, how):
+    await days(node, client, 1)
+    await client.subscribe("slow", credit=1)
+    held = await client.next_event()
+    await days(node, client, 20)
+    assert first_offset(node) == 0
+    await restart_and_wait(node, client, how)
+    got = await all_of(client, "slow")
+    assert [d.offset for d in got] == list(range(held.offset, 21 * 4))
+    await days(node, client, 5)
+    assert first_offset(node) > 40
+    await restart_and_wait(node, client, how)
+    assert [d.offset for d in await all_of(client, "slow")] == list(range(84, 104))
 
 
 @HOW
-async def test_earliest_means_the_oldest_retained_event(clock, how):
-    async with (
-        topic_broker(clock, topic=SHORT, **NODE) as (node, client),
-        node.library() as db,
-    ):
-        await days(node, client, 20)
-        await restart_and_wait(node, client, how)
-        # The first retained offset and the first retained position can be different events.
-        start = first_offset(node)
-        position = open_log(node.disk).segments()[0].start.position
-        assert 0 < position <= start
-        fired = list(range(position, 80))
-        assert [d.offset for d in await all_of(client)] == fired
-        await client.close()
-        await db.reset_group("t", "all", to="earliest")
-        await client.reconnect()
-        assert [d.offset for d in await all_of(client)] == fired
-        assert [e.offset async for e in db.replay("t", by="fired")] == fired
-        for by in ("offset", "published"):
-            assert [e.offset async for e in db.replay("t", by=by)] == list(range(start, 80))
-        with pytest.raises(NotFound, match=f"stored from offset {start}"):
-            await anext(db.replay("t", start=start - 1))
+async def test_earliest_means_the_oldest_retained_event(node, client, db, how):
+    await days(node, client, 20)
+    await restart_and_wait(node, client, how)
+    # The first retained offset and the first retained position can be different events.
+    start = first_offset(node)
+    position = open_log(node.disk).segments()[0].start.position
+    assert 0 < position <= start
+    fired = list(range(position, 80))
+    assert [d.offset for d in await all_of(client)] == fired
+    await client.close()
+    await db.reset_group("t", "all", to="earliest")
+    await client.reconnect()
+    assert [d.offset for d in await all_of(client)] == fired
+    assert [e.offset async for e in db.replay("t", by="fired")] == fired
+    for by in ("offset", "published"):
+        assert [e.offset async for e in db.replay("t", by=by)] == list(range(start, 80))
+    with pytest.raises(NotFound, match=f"stored from offset {start}"):
+        await anext(db.replay("t", start=start - 1))
 
 
 @HOW
@@ -242,23 +239,21 @@ async def test_retention_keeps_unhandled_dead_letters(clock):
         assert len(page.positions.cast("q")) == 20
 
 
-async def test_repeated_carrying_does_not_accumulate_copies(clock):
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        await client.publish(*(event(f"far {n}", START_MS + 1000 * DAY_MS) for n in range(100)))
-        await days(node, client, 60)
-        assert 1 <= len(carries(node)) <= 8
-        store = node.views.store.namespaced(PartitionId("t", 1, 0).log_id + b"carried:")
-        assert 1 <= len(list(store.scan())) <= 8
+async def test_repeated_carrying_does_not_accumulate_copies(node, client):
+    await client.publish(*(event(f"far {n}", START_MS + 1000 * DAY_MS) for n in range(100)))
+    await days(node, client, 60)
+    assert 1 <= len(carries(node)) <= 8
+    store = node.views.store.namespaced(PartitionId("t", 1, 0).log_id + b"carried:")
+    assert 1 <= len(list(store.scan())) <= 8
 
 
-async def test_an_event_is_not_carried_once_its_fire_record_is_deleted(clock):
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        for n in range(10):
-            await client.publish(event(f"far {n}", node.now_ms + 6 * DAY_MS))
-            await days(node, client, 1)
-        assert carries(node)
-        await days(node, client, 14)
-        assert not carries(node)
+async def test_an_event_is_not_carried_once_its_fire_record_is_deleted(node, client):
+    for n in range(10):
+        await client.publish(event(f"far {n}", node.now_ms + 6 * DAY_MS))
+        await days(node, client, 1)
+    assert carries(node)
+    await days(node, client, 14)
+    assert not carries(node)
 
 
 async def test_retention_shorter_than_the_dedup_window_is_refused(clock):
@@ -299,60 +294,57 @@ async def test_a_stop_crash_or_topic_deletion_can_interrupt_a_pass(clock, end):
         assert len(page.offsets.cast("q")) == 100
 
 
-async def test_a_group_created_during_a_pass_gets_every_retained_event(clock):
+async def test_a_group_created_during_a_pass_gets_every_retained_event(node, client):
     """A group created before the GROUPS record aborts the pass; a later one starts at the cut."""
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        await days(node, client, 2, per_day=9)
-        await client.publish(*(event(f"more {n}") for n in range(6)))
-        with node.threads.held("next"):
-            await node.advance(DAY_MS)
-            await client.reconnect()
-            await client.subscribe("early", credit=1)
-            held = await client.next_event()
-        await node.wait(1000)
-        assert (held.offset, first_offset(node)) == (0, 0)
-        await client.ack(held)
-        assert [d.offset for d in await all_of(client, "early")] == list(range(1, 24))
+    await days(node, client, 2, per_day=9)
+    await client.publish(*(event(f"more {n}") for n in range(6)))
+    with node.threads.held("next"):
+        await node.advance(DAY_MS)
         await client.reconnect()
-        with node.threads.held("drop_before"):
-            await node.advance(DAY_MS)
-            await client.reconnect()
-            await node.wait(100)
-            assert first_offset(node) == 0
-        await client.subscribe("late")
-        first = await client.next_event()
-        assert first.position > 0
-        assert first.position == open_log(node.disk).segments()[0].start.position
+        await client.subscribe("early", credit=1)
+        held = await client.next_event()
+    await node.wait(1000)
+    assert (held.offset, first_offset(node)) == (0, 0)
+    await client.ack(held)
+    assert [d.offset for d in await all_of(client, "early")] == list(range(1, 24))
+    await client.reconnect()
+    with node.threads.held("drop_before"):
+        await node.advance(DAY_MS)
+        await client.reconnect()
+        await node.wait(100)
+        assert first_offset(node) == 0
+    await client.subscribe("late")
+    first = await client.next_event()
+    assert first.position > 0
+    assert first.position == open_log(node.disk).segments()[0].start.position
 
 
-async def test_a_group_created_after_a_crash_in_a_pass_gets_every_retained_event(clock):
+async def test_a_group_created_after_a_crash_in_a_pass_gets_every_retained_event(node, client):
     """This includes events that an earlier pass carried and the interrupted pass did not."""
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        due = [START_MS + n * 3 * HOUR_MS for n in range(32, 96)]
-        await client.publish(*(event(f"far {at}", at) for at in due))
-        await days(node, client, 8)
-        start = first_offset(node)
-        with node.threads.held("drop_before"):
-            await node.advance(DAY_MS)
-            await node.wait(1000)
-            await node.end_process()
-        node.disk.crash()
-        with node.threads.held("next"):
-            await node.start()
-            await client.reconnect()
-            got = await all_of(client, "new")
-            assert first_offset(node) == start
-        first = open_log(node.disk).segments()[0].start.position
-        assert [d.position for d in got] == list(range(first, open_log(node.disk).next_position))
-        assert {d.offset < start for d in got} == {True, False}
+    due = [START_MS + n * 3 * HOUR_MS for n in range(32, 96)]
+    await client.publish(*(event(f"far {at}", at) for at in due))
+    await days(node, client, 8)
+    start = first_offset(node)
+    with node.threads.held("drop_before"):
+        await node.advance(DAY_MS)
+        await node.wait(1000)
+        await node.end_process()
+    node.disk.crash()
+    with node.threads.held("next"):
+        await node.start()
+        await client.reconnect()
+        got = await all_of(client, "new")
+        assert first_offset(node) == start
+    first = open_log(node.disk).segments()[0].start.position
+    assert [d.position for d in got] == list(range(first, open_log(node.disk).next_position))
+    assert {d.offset < start for d in got} == {True, False}
 
 
-async def test_a_pass_on_a_closed_partition_does_nothing(clock):
+async def test_a_pass_on_a_closed_partition_does_nothing(node, client):
     """The retention task may have listed the partition before the node began to stop."""
-    async with topic_broker(clock, topic=SHORT, **NODE) as (node, client):
-        await days(node, client, 3)
-        [partition] = node.node.mode.partition_manager.open_partitions()
-        await node.stop()
-        before = segments(node)
-        await partition.trimmer.run(node.now_ms + DAY_MS)
-        assert segments(node) == before > 1
+    await days(node, client, 3)
+    [partition] = node.node.mode.partition_manager.open_partitions()
+    await node.stop()
+    before = segments(node)
+    await partition.trimmer.run(node.now_ms + DAY_MS)
+    assert segments(node) == before > 1

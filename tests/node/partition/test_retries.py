@@ -14,16 +14,15 @@ from tests.support.raw_client import Delivery, RawClient, event
 FAST: dict[str, int] = {"ack_timeout_ms": 5000, "backoff_ms": 0, "backoff_max_ms": 0}
 
 
-async def test_a_nack_with_a_delay_redelivers_after_exactly_that_delay(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"))
-        await client.subscribe()
-        first = await client.next_event()
-        await client.nack(first, delay_ms=12_345)
-        due_ms = node.now_ms + 12_345
-        again = await client.next_event()
-        assert (again.arrived_ms, again.attempt) == (due_ms, 2)
-        assert (again.message_id, again.position, again.offset) == ("a", 0, 0)
+async def test_a_nack_with_a_delay_redelivers_after_exactly_that_delay(node, client):
+    await client.publish(event("a"))
+    await client.subscribe()
+    first = await client.next_event()
+    await client.nack(first, delay_ms=12_345)
+    due_ms = node.now_ms + 12_345
+    again = await client.next_event()
+    assert (again.arrived_ms, again.attempt) == (due_ms, 2)
+    assert (again.message_id, again.position, again.offset) == ("a", 0, 0)
 
 
 async def test_backoff_doubles_up_to_its_maximum_with_jitter(clock):
@@ -88,15 +87,14 @@ async def test_a_late_ack_counts_while_the_event_is_leased_again_or_awaits_a_ret
         assert await slow.drain() == []
 
 
-async def test_acks_are_idempotent(clock):
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("a"))
-        await client.subscribe()
-        got = await client.next_event()
-        first, second = await client.post_ack(got), await client.post_ack(got)
-        await client.reply(first)
-        await client.reply(second)
-        await client.ack(got)
+async def test_acks_are_idempotent(client):
+    await client.publish(event("a"))
+    await client.subscribe()
+    got = await client.next_event()
+    first, second = await client.post_ack(got), await client.post_ack(got)
+    await client.reply(first)
+    await client.reply(second)
+    await client.ack(got)
 
 
 async def test_a_member_that_leaves_releases_its_leases_at_once(clock):
@@ -308,8 +306,7 @@ async def test_a_dead_letter_is_retried_without_limit(clock):
     [{"backoff_ms": 10**9}, {"ack_timeout_ms": 2**53 - 1}, {"max_attempts": 2**53 - 1}],
     ids=str,
 )
-async def test_impossible_retry_settings_are_refused_when_the_topic_is_created(clock, settings):
-    async with topic_broker(clock) as (_, client):
-        with pytest.raises(InvalidArgument, match=next(iter(settings))):
-            await client.create_topic("bad", **settings)
-        assert await client.create_topic("bad")
+async def test_impossible_retry_settings_are_refused_when_the_topic_is_created(client, settings):
+    with pytest.raises(InvalidArgument, match=next(iter(settings))):
+        await client.create_topic("bad", **settings)
+    assert await client.create_topic("bad")

@@ -14,65 +14,61 @@ from tests.support.schedule_owner import MINUTE_MS, SECOND_MS, occurrences, owne
 
 
 @pytest.mark.parametrize("by", ["offset", "published", "fired"])
-async def test_a_replay_hides_events_that_are_not_committed(clock, by):
+async def test_a_replay_hides_events_that_are_not_committed(node, client, db, by):
     """Check guarantee I11."""
-    async with topic_broker(clock) as (node, client), node.library() as db:
-        await client.publish(event("committed"))
-        node.threads.delay_s = lambda: 1.0
-        request = await client.publish_later(event("written"))
-        await node.wait(1500)
-        shown = [e.message_id async for e in db.replay("t", by=by)]
-        assert shown == ["committed"]
-        await client.reply(request)
-        node.threads.delay_s = float
-        shown = [e.message_id async for e in db.replay("t", by=by)]
-        assert shown == ["committed", "written"]
+    await client.publish(event("committed"))
+    node.threads.delay_s = lambda: 1.0
+    request = await client.publish_later(event("written"))
+    await node.wait(1500)
+    shown = [e.message_id async for e in db.replay("t", by=by)]
+    assert shown == ["committed"]
+    await client.reply(request)
+    node.threads.delay_s = float
+    shown = [e.message_id async for e in db.replay("t", by=by)]
+    assert shown == ["committed", "written"]
 
 
-async def test_due_timers_and_overdue_publishes_fire_in_one_order(clock):
+async def test_due_timers_and_overdue_publishes_fire_in_one_order(node, client):
     """Check guarantee I6."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("due", START_MS + 1000), event("later", START_MS + 1500))
-        with node.threads.held("_write"):
-            await client.publish_later(event("writing", START_MS + 10_000))
-            await node.advance(1)
-            await node.advance(2000)
-            await client.publish_later(event("late", START_MS + 1200))
-            await node.advance(1)
-        await client.subscribe()
-        assert [d.message_id for d in await client.events(3)] == ["due", "late", "later"]
+    await client.publish(event("due", START_MS + 1000), event("later", START_MS + 1500))
+    with node.threads.held("_write"):
+        await client.publish_later(event("writing", START_MS + 10_000))
+        await node.advance(1)
+        await node.advance(2000)
+        await client.publish_later(event("late", START_MS + 1200))
+        await node.advance(1)
+    await client.subscribe()
+    assert [d.message_id for d in await client.events(3)] == ["due", "late", "later"]
 
 
-async def test_an_ack_queued_behind_a_group_reset_settles_nothing(clock):
+async def test_an_ack_queued_behind_a_group_reset_settles_nothing(node, client):
     """Check guarantee I8."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"), event("b"))
-        await client.subscribe(credit=2)
-        old = await client.events(2)
-        operator = await node.connect()
-        with node.threads.held("_write"):
-            await operator.post(m.ResetGroup(1, "t", "g", "earliest", False, True))
-            await operator.drain(1)
-            ack = await client.post_ack(old[0])
-            await client.drain(1)
-        await operator.reply(1)
-        await client.reply(ack)
-        await restart(node, client, "crash")
-        await client.subscribe()
-        assert [d.message_id for d in await client.events(2)] == ["a", "b"]
+    await client.publish(event("a"), event("b"))
+    await client.subscribe(credit=2)
+    old = await client.events(2)
+    operator = await node.connect()
+    with node.threads.held("_write"):
+        await operator.post(m.ResetGroup(1, "t", "g", "earliest", False, True))
+        await operator.drain(1)
+        ack = await client.post_ack(old[0])
+        await client.drain(1)
+    await operator.reply(1)
+    await client.reply(ack)
+    await restart(node, client, "crash")
+    await client.subscribe()
+    assert [d.message_id for d in await client.events(2)] == ["a", "b"]
 
 
-async def test_an_ack_of_a_delivery_from_before_a_restart_counts(clock):
+async def test_an_ack_of_a_delivery_from_before_a_restart_counts(node, client):
     """Check guarantee I8."""
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"), event("b"), event("c"))
-        await client.subscribe(credit=3)
-        old = await client.events(3)
-        await restart(node, client, "crash")
-        again = await client.subscribe(credit=0)
-        await client.ack(*(replace(delivery, subscription=again) for delivery in old[:2]))
-        await client.post(m.Credit(again, 3))
-        assert [d.message_id for d in await client.drain(1000)] == ["c"]
+    await client.publish(event("a"), event("b"), event("c"))
+    await client.subscribe(credit=3)
+    old = await client.events(3)
+    await restart(node, client, "crash")
+    again = await client.subscribe(credit=0)
+    await client.ack(*(replace(delivery, subscription=again) for delivery in old[:2]))
+    await client.post(m.Credit(again, 3))
+    assert [d.message_id for d in await client.drain(1000)] == ["c"]
 
 
 async def test_an_occurrence_lost_in_a_power_cut_is_published_after_the_restart(clock):

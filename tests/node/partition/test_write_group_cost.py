@@ -11,7 +11,7 @@ from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
 from tests.budget.counting import Instructions
-from tests.support.in_process import START_MS, Broker, topic_broker
+from tests.support.in_process import START_MS, Broker
 from tests.support.raw_client import RawClient, event
 
 FAR_MS = START_MS + 10**9
@@ -52,23 +52,21 @@ async def cost_of_one_group(
 
 @pytest.mark.parametrize("what", ["cancelled", "repeated"])
 async def test_the_costs_of_a_bulk_request_and_many_publishes_add_rather_than_multiply(
-    clock, costs, what
+    node, client, costs, what
 ):
-    async with topic_broker(clock) as (node, client):
+    def publish(*rows: Row) -> m.Message:
+        return m.Publish(client.number(), "t", 0, memoryview(encode_batch(rows)))
 
-        def publish(*rows: Row) -> m.Message:
-            return m.Publish(client.number(), "t", 0, memoryview(encode_batch(rows)))
+    def change(due_ms: int) -> m.Message:
+        if what == "repeated":
+            return publish(*(event(f"{due_ms} {n}", due_ms) for n in range(MANY)))
+        page = (due_ms, due_ms + 1, None, None, MANY, False)
+        return m.CancelWhere(client.number(), "t", 0, *page)
 
-        def change(due_ms: int) -> m.Message:
-            if what == "repeated":
-                return publish(*(event(f"{due_ms} {n}", due_ms) for n in range(MANY)))
-            page = (due_ms, due_ms + 1, None, None, MANY, False)
-            return m.CancelWhere(client.number(), "t", 0, *page)
-
-        for due_ms in (FAR_MS, FAR_MS + 1):
-            await client.publish(*(event(f"{due_ms} {n}", due_ms) for n in range(MANY)))
-        others = [publish(event(f"other {n}", 2 * FAR_MS)) for n in range(2 * OTHERS)]
-        separate = await cost_of_one_group(node, client, costs, change(FAR_MS))
-        separate += await cost_of_one_group(node, client, costs, *others[:OTHERS])
-        both = (*others[OTHERS:], change(FAR_MS + 1))
-        assert await cost_of_one_group(node, client, costs, *both) < 1.5 * separate
+    for due_ms in (FAR_MS, FAR_MS + 1):
+        await client.publish(*(event(f"{due_ms} {n}", due_ms) for n in range(MANY)))
+    others = [publish(event(f"other {n}", 2 * FAR_MS)) for n in range(2 * OTHERS)]
+    separate = await cost_of_one_group(node, client, costs, change(FAR_MS))
+    separate += await cost_of_one_group(node, client, costs, *others[:OTHERS])
+    both = (*others[OTHERS:], change(FAR_MS + 1))
+    assert await cost_of_one_group(node, client, costs, *both) < 1.5 * separate

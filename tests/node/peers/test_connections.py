@@ -17,6 +17,7 @@ from chronosdb.node.peers.membership import PeerInfo
 from chronosdb.node.peers.outbox import BYTES_MAX
 from chronosdb.node.peers.peers import Peers
 from chronosdb.testing.random_source import Random
+from tests.support.fixtures import fixture_of, parts_of
 from tests.support.memory_network import MemoryHosts
 
 SECRET = b"the secret of the tests"
@@ -55,14 +56,17 @@ async def _two(_clock: MockClock) -> AsyncIterator[tuple[Node, Node, MemoryHosts
         nursery.cancel_scope.cancel()
 
 
-async def test_frames_arrive_in_order_both_ways(autojump_clock):
-    async with _two(autojump_clock) as (a, b, _):
-        bodies = [bytes([n]) * (n * 1000) for n in range(200)]
-        assert all(a.send("b", body) for body in bodies)
-        assert b.send("a", b"hello")
-        await trio.sleep(1)
-        assert b.received == [("a", body) for body in bodies]
-        assert a.received == [("b", b"hello")]
+running = fixture_of(_two)
+a, b, hosts = parts_of("running", 3)
+
+
+async def test_frames_arrive_in_order_both_ways(a, b):
+    bodies = [bytes([n]) * (n * 1000) for n in range(200)]
+    assert all(a.send("b", body) for body in bodies)
+    assert b.send("a", b"hello")
+    await trio.sleep(1)
+    assert b.received == [("a", body) for body in bodies]
+    assert a.received == [("b", b"hello")]
 
 
 async def test_frames_to_a_disconnected_peer_are_dropped():
@@ -75,82 +79,76 @@ async def test_frames_to_a_disconnected_peer_are_dropped():
         nursery.cancel_scope.cancel()
 
 
-async def test_a_slow_peer_costs_bounded_memory(autojump_clock):
-    async with _two(autojump_clock) as (a, _, hosts):
-        hosts.cut("a", "b")
-        assert a.peers.has_capacity("b")
-        sent = 0
-        while a.send("b", b"x" * 1_000_000):
-            sent += 1_000_000
-        assert not a.peers.has_capacity("b")
-        assert BYTES_MAX - 1_000_000 <= sent <= BYTES_MAX
+async def test_a_slow_peer_costs_bounded_memory(a, hosts):
+    hosts.cut("a", "b")
+    assert a.peers.has_capacity("b")
+    sent = 0
+    while a.send("b", b"x" * 1_000_000):
+        sent += 1_000_000
+    assert not a.peers.has_capacity("b")
+    assert BYTES_MAX - 1_000_000 <= sent <= BYTES_MAX
 
 
-async def test_peers_reconnect_within_seconds_of_healing(autojump_clock):
-    async with _two(autojump_clock) as (a, b, hosts):
-        hosts.isolate("a", ["b"])
-        await trio.sleep(60)
-        assert not a.peers.is_up("b")
-        hosts.heal()
-        await trio.sleep(5)
-        assert a.send("b", b"again")
-        await trio.sleep(1)
-        assert b.received == [("a", b"again")]
+async def test_peers_reconnect_within_seconds_of_healing(a, b, hosts):
+    hosts.isolate("a", ["b"])
+    await trio.sleep(60)
+    assert not a.peers.is_up("b")
+    hosts.heal()
+    await trio.sleep(5)
+    assert a.send("b", b"again")
+    await trio.sleep(1)
+    assert b.received == [("a", b"again")]
 
 
-async def test_a_slow_large_frame_does_not_time_out_the_connection(autojump_clock):
-    async with _two(autojump_clock) as (a, b, hosts):
-        hosts.bytes_per_s = 50_000
-        bodies = [bytes([n]) * 3_000_000 for n in range(2)]
-        assert all(a.send("b", body) for body in bodies)
-        await trio.sleep(130)
-        assert b.received == [("a", body) for body in bodies]
+async def test_a_slow_large_frame_does_not_time_out_the_connection(a, b, hosts):
+    hosts.bytes_per_s = 50_000
+    bodies = [bytes([n]) * 3_000_000 for n in range(2)]
+    assert all(a.send("b", body) for body in bodies)
+    await trio.sleep(130)
+    assert b.received == [("a", body) for body in bodies]
 
 
-async def test_only_the_newest_connection_delivers(autojump_clock):
-    async with _two(autojump_clock) as (a, b, hosts):
-        hosts.isolate("a", ["b"])
-        a.send("b", b"of the old connection")
-        # The node restarts on another host before its peer notices.
-        restarted = Node(hosts, "a", "b", host="a2")
-        async with trio.open_nursery() as nursery:
-            await nursery.start(restarted.run)
-            await trio.sleep(0.3)
-            restarted.send("b", b"of the new one")
-            await trio.sleep(0.1)
-            hosts.heal()
-            await trio.sleep(0.5)
-            nursery.cancel_scope.cancel()
-        bodies = [body for _, body in b.received]
-        assert b"of the new one" in bodies
-        assert b"of the old connection" not in bodies[bodies.index(b"of the new one") :]
-
-
-async def test_a_removed_peer_is_disconnected(autojump_clock):
-    async with _two(autojump_clock) as (a, b, _):
-        b.peers.set_peers({"a": PeerInfo("a:1", removed=True)})
+async def test_only_the_newest_connection_delivers(a, b, hosts):
+    hosts.isolate("a", ["b"])
+    a.send("b", b"of the old connection")
+    # The node restarts on another host before its peer notices.
+    restarted = Node(hosts, "a", "b", host="a2")
+    async with trio.open_nursery() as nursery:
+        await nursery.start(restarted.run)
+        await trio.sleep(0.3)
+        restarted.send("b", b"of the new one")
         await trio.sleep(0.1)
-        assert not b.send("a", b"x")
-        a.send("b", b"y")
-        await trio.sleep(3)
-        assert b.received == []
-        assert a.peers.removal_error is not None
-        assert "removed" in str(a.peers.removal_error)
+        hosts.heal()
+        await trio.sleep(0.5)
+        nursery.cancel_scope.cancel()
+    bodies = [body for _, body in b.received]
+    assert b"of the new one" in bodies
+    assert b"of the old connection" not in bodies[bodies.index(b"of the new one") :]
 
 
-async def test_disconnecting_in_the_middle_of_a_batch_stops_delivery(autojump_clock):
-    async with _two(autojump_clock) as (a, b, _):
-        received = b.received
+async def test_a_removed_peer_is_disconnected(a, b):
+    b.peers.set_peers({"a": PeerInfo("a:1", removed=True)})
+    await trio.sleep(0.1)
+    assert not b.send("a", b"x")
+    a.send("b", b"y")
+    await trio.sleep(3)
+    assert b.received == []
+    assert a.peers.removal_error is not None
+    assert "removed" in str(a.peers.removal_error)
 
-        def receive(peer: str, body: bytes) -> None:
-            received.append((peer, body))
-            b.peers.set_peers({})
 
-        b.peers._handlers[Channel.RAFT] = receive
-        for n in range(5):
-            a.send("b", b"%d" % n)
-        await trio.sleep(1)
-        assert received == [("a", b"0")]
+async def test_disconnecting_in_the_middle_of_a_batch_stops_delivery(a, b):
+    received = b.received
+
+    def receive(peer: str, body: bytes) -> None:
+        received.append((peer, body))
+        b.peers.set_peers({})
+
+    b.peers._handlers[Channel.RAFT] = receive
+    for n in range(5):
+        a.send("b", b"%d" % n)
+    await trio.sleep(1)
+    assert received == [("a", b"0")]
 
 
 async def test_an_unknown_channel_closes_the_connection(autojump_clock, caplog):
@@ -199,16 +197,15 @@ async def test_invalid_handshakes_are_disconnected(autojump_clock, monkeypatch, 
         assert b.received == [("a", b"still here")]
 
 
-async def test_pending_handshakes_are_limited_and_time_out(autojump_clock):
-    async with _two(autojump_clock) as (_, b, hosts):
-        streams = [await hosts.at("s").open_stream("b", 1) for _ in range(_HANDSHAKES_MAX + 1)]
-        with trio.fail_after(1):
-            assert await streams[0].receive_some(1) == b""
-        assert len(b.peers._listener._handshakes) == _HANDSHAKES_MAX
-        with trio.fail_after(6):
-            for stream in streams:
-                assert await stream.receive_some(1) == b""
-        assert not b.peers._listener._handshakes
+async def test_pending_handshakes_are_limited_and_time_out(b, hosts):
+    streams = [await hosts.at("s").open_stream("b", 1) for _ in range(_HANDSHAKES_MAX + 1)]
+    with trio.fail_after(1):
+        assert await streams[0].receive_some(1) == b""
+    assert len(b.peers._listener._handshakes) == _HANDSHAKES_MAX
+    with trio.fail_after(6):
+        for stream in streams:
+            assert await stream.receive_some(1) == b""
+    assert not b.peers._listener._handshakes
 
 
 async def test_a_repeated_connection_problem_is_logged_once(

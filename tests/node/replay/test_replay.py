@@ -15,7 +15,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import Conflict, InvalidArgument, NotFound, Overloaded
 from chronosdb.wire.limits import MAX_REPLAYS
 from chronosdb.wire.messages.replay import NO_CUT
-from tests.support.in_process import START_MS, broker, topic_broker
+from tests.support.in_process import START_MS, broker
 from tests.support.raw_client import RawClient, event
 
 BY_TIME = ("published", "scheduled", "fired")
@@ -91,92 +91,84 @@ async def test_the_fields_of_a_replayed_event(clock: MockClock) -> None:
 
 
 @pytest.mark.parametrize("by", ["published", "fired"])
-async def test_events_between_a_place_and_the_start_are_not_read(clock: MockClock, by: str) -> None:
-    async with topic_broker(clock) as (node, client):
-        for n in range(4):
-            await client.publish(event(f"e{n}"))
-            await node.advance(1000)
-        oldest = m.ReplayPlace(4, 0, 0)
-        for start_ms, at in ((START_MS + 2000, 2), (START_MS + 10**12, 4), (START_MS, 0)):
-            place = await open_stream(client, at, by=by, start=start_ms, place=oldest)
-            assert (place.until, place.at, place.offset) == (4, at, 0)
-        await client.drain(1000)
-        assert [batch.ids() for batch in frames(client)] == [
-            [b"e2", b"e3"],
-            [b"e0", b"e1", b"e2", b"e3"],
-        ]
+async def test_events_between_a_place_and_the_start_are_not_read(node, client, by: str) -> None:
+    for n in range(4):
+        await client.publish(event(f"e{n}"))
+        await node.advance(1000)
+    oldest = m.ReplayPlace(4, 0, 0)
+    for start_ms, at in ((START_MS + 2000, 2), (START_MS + 10**12, 4), (START_MS, 0)):
+        place = await open_stream(client, at, by=by, start=start_ms, place=oldest)
+        assert (place.until, place.at, place.offset) == (4, at, 0)
+    await client.drain(1000)
+    assert [batch.ids() for batch in frames(client)] == [
+        [b"e2", b"e3"],
+        [b"e0", b"e1", b"e2", b"e3"],
+    ]
 
 
-async def test_a_place_beyond_the_end_is_an_error(clock: MockClock) -> None:
+async def test_a_place_beyond_the_end_is_an_error(client) -> None:
     """After data loss or a restore, resuming there would skip new events."""
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("a"), event("b"))
-        end, behind = m.ReplayPlace(NO_CUT, 2, 0), m.ReplayPlace(NO_CUT, 3, 0)
-        assert (await open_stream(client, 1, follow=True, place=end)).at == 2
-        assert (await open_stream(client, 2, follow=True, start=9)).at == 9
-        with pytest.raises(NotFound, match="stored from offset 0"):
-            await open_stream(client, 3, follow=True, place=behind)
+    await client.publish(event("a"), event("b"))
+    end, behind = m.ReplayPlace(NO_CUT, 2, 0), m.ReplayPlace(NO_CUT, 3, 0)
+    assert (await open_stream(client, 1, follow=True, place=end)).at == 2
+    assert (await open_stream(client, 2, follow=True, start=9)).at == 9
+    with pytest.raises(NotFound, match="stored from offset 0"):
+        await open_stream(client, 3, follow=True, place=behind)
 
 
-async def test_nothing_is_sent_beyond_the_credit(clock: MockClock) -> None:
+async def test_nothing_is_sent_beyond_the_credit(client) -> None:
     """Only the last event of a frame may exceed the credit."""
-    async with topic_broker(clock) as (_, client):
-        await client.publish(*(event(f"e{n}", payload=bytes(100)) for n in range(50)))
-        await open_stream(client, 1, credit=500)
-        credit, received = 500, 0
-        while received < 50:
-            assert await client.drain(1000) == []
-            batches = frames(client)
-            received += sum(batch.count for batch in batches)
-            credit -= sum(len(batch.blob) for batch in batches)
-            assert -130 < credit <= 0 or received == 50
-            await client.post(m.ReplayCredit(1, 500))
-            credit += 500
-
-
-async def test_an_event_larger_than_the_credit_overdraws_it(
-    clock: MockClock,
-) -> None:
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("a", payload=bytes(10_000)), event("b", payload=b"b"))
-        await open_stream(client, 1, credit=10)
-        await client.drain(1000)
-        [batch] = frames(client)
-        assert batch.ids() == [b"a"]
-        await client.post(m.ReplayCredit(1, 5000))
-        await client.drain(1000)
-        assert frames(client) == []
-        await client.post(m.ReplayCredit(1, 6000))
-        await client.drain(1000)
-        assert [batch.ids() for batch in frames(client)] == [[b"b"]]
-
-
-async def test_frame_size_is_bounded_for_large_unordered_events(clock: MockClock) -> None:
-    async with topic_broker(clock) as (_, client):
-        for n in range(20):
-            late = START_MS + 100_000 - n
-            await client.publish(
-                event(f"a{n}", late, bytes(50_000)), event(f"b{n}", late - 1000, bytes(10))
-            )
-        await open_stream(client, 1, by="scheduled", credit=8 << 20)
-        await client.drain(1000)
+    await client.publish(*(event(f"e{n}", payload=bytes(100)) for n in range(50)))
+    await open_stream(client, 1, credit=500)
+    credit, received = 500, 0
+    while received < 50:
+        assert await client.drain(1000) == []
         batches = frames(client)
-        found = [i.decode() for batch in batches for i in batch.ids()]
-        assert found == [f"{kind}{n}" for kind in "ba" for n in reversed(range(20))]
-        assert all(len(batch.blob) <= 64 * 1024 for batch in batches)
+        received += sum(batch.count for batch in batches)
+        credit -= sum(len(batch.blob) for batch in batches)
+        assert -130 < credit <= 0 or received == 50
+        await client.post(m.ReplayCredit(1, 500))
+        credit += 500
 
 
-async def test_a_stalled_replay_does_not_block_other_clients(clock: MockClock) -> None:
-    async with topic_broker(clock) as (node, client):
-        for n in range(40):
-            await client.publish(event(f"e{n}", payload=bytes(500_000)))
-        slow = await node.connect()
-        await open_stream(slow, 1, credit=16 << 20)
-        await slow.post(m.ReplayCredit(1, 16 << 20))
-        await node.wait(1000)
-        await client.publish(event("more"))
-        await slow.drain(1000)
-        assert sum(batch.count for batch in frames(slow)) == 40
+async def test_an_event_larger_than_the_credit_overdraws_it(client) -> None:
+    await client.publish(event("a", payload=bytes(10_000)), event("b", payload=b"b"))
+    await open_stream(client, 1, credit=10)
+    await client.drain(1000)
+    [batch] = frames(client)
+    assert batch.ids() == [b"a"]
+    await client.post(m.ReplayCredit(1, 5000))
+    await client.drain(1000)
+    assert frames(client) == []
+    await client.post(m.ReplayCredit(1, 6000))
+    await client.drain(1000)
+    assert [batch.ids() for batch in frames(client)] == [[b"b"]]
+
+
+async def test_frame_size_is_bounded_for_large_unordered_events(client) -> None:
+    for n in range(20):
+        late = START_MS + 100_000 - n
+        await client.publish(
+            event(f"a{n}", late, bytes(50_000)), event(f"b{n}", late - 1000, bytes(10))
+        )
+    await open_stream(client, 1, by="scheduled", credit=8 << 20)
+    await client.drain(1000)
+    batches = frames(client)
+    found = [i.decode() for batch in batches for i in batch.ids()]
+    assert found == [f"{kind}{n}" for kind in "ba" for n in reversed(range(20))]
+    assert all(len(batch.blob) <= 64 * 1024 for batch in batches)
+
+
+async def test_a_stalled_replay_does_not_block_other_clients(node, client) -> None:
+    for n in range(40):
+        await client.publish(event(f"e{n}", payload=bytes(500_000)))
+    slow = await node.connect()
+    await open_stream(slow, 1, credit=16 << 20)
+    await slow.post(m.ReplayCredit(1, 16 << 20))
+    await node.wait(1000)
+    await client.publish(event("more"))
+    await slow.drain(1000)
+    assert sum(batch.count for batch in frames(slow)) == 40
 
 
 @pytest.mark.parametrize("by", EVERY_ORDER)
@@ -390,21 +382,20 @@ async def test_time_order_is_limited_to_64_partitions_at_once(clock: MockClock) 
         assert await ids(apart) == [e.message_id for e in mine]
 
 
-async def test_stream_limits_and_invalid_stream_requests(clock: MockClock) -> None:
-    async with topic_broker(clock) as (_, client):
-        await client.publish(event("a"))
-        for stream in range(MAX_REPLAYS):
-            await open_stream(client, stream, follow=True)
-        with pytest.raises(Conflict, match="stream 3"):
-            await open_stream(client, 3)
-        with pytest.raises(Overloaded, match="64 replays"):
-            await open_stream(client, MAX_REPLAYS)
-        await client.post(m.ReplayEnd(3))
-        await client.post(m.ReplayEnd(1000))
-        await client.post(m.ReplayCredit(1000, 1))
-        with pytest.raises(InvalidArgument, match="cannot follow"):
-            await open_stream(client, 100, by="scheduled", follow=True)
-        await open_stream(client, 101)
+async def test_stream_limits_and_invalid_stream_requests(client) -> None:
+    await client.publish(event("a"))
+    for stream in range(MAX_REPLAYS):
+        await open_stream(client, stream, follow=True)
+    with pytest.raises(Conflict, match="stream 3"):
+        await open_stream(client, 3)
+    with pytest.raises(Overloaded, match="64 replays"):
+        await open_stream(client, MAX_REPLAYS)
+    await client.post(m.ReplayEnd(3))
+    await client.post(m.ReplayEnd(1000))
+    await client.post(m.ReplayCredit(1000, 1))
+    with pytest.raises(InvalidArgument, match="cannot follow"):
+        await open_stream(client, 100, by="scheduled", follow=True)
+    await open_stream(client, 101)
 
 
 def keys(events: Sequence[ReplayedEvent]) -> set[bytes | None]:

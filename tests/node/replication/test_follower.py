@@ -28,7 +28,6 @@ from chronosdb.node.replication.messages import (
     Status,
     decode,
 )
-from chronosdb.testing.memory_disk import MemoryDisk
 from chronosdb.wal import LogFailed, LogOptions
 from chronosdb.wire.errors import NotLeader
 from tests.node.replication.cluster import FIRST, START_MS, Host, ReplicaCluster, publish, world
@@ -57,139 +56,123 @@ def _item(epoch: int, session: int, lsn: int, raw: bytes = b"", high: int = 0) -
     return AppendItem(1, 0, epoch, session, lsn, high, 0, None, True, raw)
 
 
-async def test_an_append_from_an_earlier_session_is_rejected(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        leader, host = await w.leader(), w["b"]
-        committed = await w.settled()
-        w.cut_off("a")
-        await publish(leader, "uncommitted", acks=int(Acks.LEADER))
-        raw = w["a"].log().raw(committed, 1)
-        old = await _begin(host, 1)
-        await host.append(_item(1, old, committed, raw))
-        await _begin(host, 1)
-        response = await host.append(_item(1, old, committed))
-        assert response.status is Status.AGAIN
-        assert host.log().end_lsn == committed + len(raw)
+async def test_an_append_from_an_earlier_session_is_rejected(two) -> None:
+    leader, host = await two.leader(), two["b"]
+    committed = await two.settled()
+    two.cut_off("a")
+    await publish(leader, "uncommitted", acks=int(Acks.LEADER))
+    raw = two["a"].log().raw(committed, 1)
+    old = await _begin(host, 1)
+    await host.append(_item(1, old, committed, raw))
+    await _begin(host, 1)
+    response = await host.append(_item(1, old, committed))
+    assert response.status is Status.AGAIN
+    assert host.log().end_lsn == committed + len(raw)
 
 
-async def test_a_duplicate_append_is_stored_once(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host = await _leaderless_follower(w)
-        log = host.log()
-        last = host.records()[-1].lsn
-        raw = log.raw(last, 1)
-        # As if the last record were not there yet.
-        session = await _begin(host, 2)
-        w["b"].replica_manager._replicas[1, 0]._follower.high_watermark = last  # type: ignore[union-attr]
-        item = _item(2, session, last, raw)
-        assert (await host.append(item)).end_lsn == log.end_lsn
-        assert (await host.append(item)).status is Status.AGAIN
-        assert (await host.append(item)).status is Status.AGAIN
-        assert host.log().end_lsn == log.end_lsn
+async def test_a_duplicate_append_is_stored_once(two) -> None:
+    host = await _leaderless_follower(two)
+    log = host.log()
+    last = host.records()[-1].lsn
+    raw = log.raw(last, 1)
+    # As if the last record were not there yet.
+    session = await _begin(host, 2)
+    two["b"].replica_manager._replicas[1, 0]._follower.high_watermark = last  # type: ignore[union-attr]
+    item = _item(2, session, last, raw)
+    assert (await host.append(item)).end_lsn == log.end_lsn
+    assert (await host.append(item)).status is Status.AGAIN
+    assert (await host.append(item)).status is Status.AGAIN
+    assert host.log().end_lsn == log.end_lsn
 
 
-async def test_records_at_the_wrong_lsn_are_rejected(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host = await _leaderless_follower(w)
-        log = host.log()
-        end = log.end_lsn
-        raw = log.raw(0, 1)
-        session = await _begin(host, 2)
-        assert (await host.append(_item(2, session, end + 64, raw))).status is Status.AGAIN
-        session = await _begin(host, 2)
-        assert (await host.append(_item(2, session, end, raw))).status is Status.AGAIN
-        assert host.log().end_lsn == end
+async def test_records_at_the_wrong_lsn_are_rejected(two) -> None:
+    host = await _leaderless_follower(two)
+    log = host.log()
+    end = log.end_lsn
+    raw = log.raw(0, 1)
+    session = await _begin(host, 2)
+    assert (await host.append(_item(2, session, end + 64, raw))).status is Status.AGAIN
+    session = await _begin(host, 2)
+    assert (await host.append(_item(2, session, end, raw))).status is Status.AGAIN
+    assert host.log().end_lsn == end
 
 
-async def test_a_fence_rejects_older_epochs_even_after_a_power_cut(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        host = await _leaderless_follower(w)
-        session = await _begin(host, 1)
-        fenced = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
-        end = host.log().end_lsn
-        assert fenced.positions == [(1, 0, 1, end)]
-        response = await host.append(_item(1, session, end))
-        assert response == AppendResult(Status.STALE, 5)
-        await host.crash()
-        await host.start()
-        begun = await host.replica_manager._begin(BeginItem(1, 0, 4))
-        assert (begun.status, begun.epoch) == (Status.STALE, 5)
-        await _begin(host, 5)
+async def test_a_fence_rejects_older_epochs_even_after_a_power_cut(three) -> None:
+    host = await _leaderless_follower(three)
+    session = await _begin(host, 1)
+    fenced = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
+    end = host.log().end_lsn
+    assert fenced.positions == [(1, 0, 1, end)]
+    response = await host.append(_item(1, session, end))
+    assert response == AppendResult(Status.STALE, 5)
+    await host.crash()
+    await host.start()
+    begun = await host.replica_manager._begin(BeginItem(1, 0, 4))
+    assert (begun.status, begun.epoch) == (Status.STALE, 5)
+    await _begin(host, 5)
 
 
-async def test_fencing_is_idempotent_and_omits_unknown_partitions(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host = await _leaderless_follower(w)
-        first = await host.replica_manager.fence(FenceRequest([(1, 0, 5), (9, 9, 2)]))
-        again = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
-        less = await host.replica_manager.fence(FenceRequest([(1, 0, 2)]))
-        assert first == again == less
-        assert len(first.positions) == 1
+async def test_fencing_is_idempotent_and_omits_unknown_partitions(two) -> None:
+    host = await _leaderless_follower(two)
+    first = await host.replica_manager.fence(FenceRequest([(1, 0, 5), (9, 9, 2)]))
+    again = await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
+    less = await host.replica_manager.fence(FenceRequest([(1, 0, 2)]))
+    assert first == again == less
+    assert len(first.positions) == 1
 
 
-async def test_a_fence_that_cannot_be_written_is_not_confirmed(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host = await _leaderless_follower(w)
-        host.disk.capacity = host.disk.used_bytes
-        assert (await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))).positions == []
+async def test_a_fence_that_cannot_be_written_is_not_confirmed(two) -> None:
+    host = await _leaderless_follower(two)
+    host.disk.capacity = host.disk.used_bytes
+    assert (await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))).positions == []
 
 
-async def test_an_unknown_partition_is_reported_absent(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host = w["b"]
-        begun = await host.replica_manager._begin(BeginItem(7, 0, 1))
-        response = await host.append(AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b""))
-        assert (begun.status, response.status) == (Status.ABSENT, Status.ABSENT)
+async def test_an_unknown_partition_is_reported_absent(two) -> None:
+    host = two["b"]
+    begun = await host.replica_manager._begin(BeginItem(7, 0, 1))
+    response = await host.append(AppendItem(7, 0, 1, 1, 0, 0, 0, None, True, b""))
+    assert (begun.status, response.status) == (Status.ABSENT, Status.ABSENT)
 
 
-async def test_a_follower_never_discards_committed_records(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host = await _leaderless_follower(w)
-        end = host.log().end_lsn
-        session = await _begin(host, 2)
-        follower: Any = host.replica_manager._replicas[1, 0]._follower
-        with pytest.raises(CommittedLost, match="was committed"):
-            await follower.append(_item(2, session, 0))
-        reset = PlainPoint(0, 0, 0, 0)
-        item = AppendItem(1, 0, 2, session, 0, 0, 0, reset, True, b"")
-        with pytest.raises(CommittedLost):
-            await follower.append(item)
-        assert host.log().end_lsn == end
+async def test_a_follower_never_discards_committed_records(two) -> None:
+    host = await _leaderless_follower(two)
+    end = host.log().end_lsn
+    session = await _begin(host, 2)
+    follower: Any = host.replica_manager._replicas[1, 0]._follower
+    with pytest.raises(CommittedLost, match="was committed"):
+        await follower.append(_item(2, session, 0))
+    reset = PlainPoint(0, 0, 0, 0)
+    item = AppendItem(1, 0, 2, session, 0, 0, 0, reset, True, b"")
+    with pytest.raises(CommittedLost):
+        await follower.append(item)
+    assert host.log().end_lsn == end
 
 
-async def test_a_disk_failure_stops_only_the_followers_node(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        await w.settled()
-        life = w["b"].life
-        assert life is not None
-        w["b"].disk.fail_at(1)
-        assert await publish(leader, "one") == Placement(0)
-        await life.ended.wait()
-        assert any(isinstance(error, LogFailed) for error in life.errors)
-        life.errors.clear()
-        assert await publish(leader, "two") == Placement(1)
+async def test_a_disk_failure_stops_only_the_followers_node(three) -> None:
+    leader = await three.leader()
+    await three.settled()
+    life = three["b"].life
+    assert life is not None
+    three["b"].disk.fail_at(1)
+    assert await publish(leader, "one") == Placement(0)
+    await life.ended.wait()
+    assert any(isinstance(error, LogFailed) for error in life.errors)
+    life.errors.clear()
+    assert await publish(leader, "two") == Placement(1)
 
 
-async def test_a_follower_with_a_full_disk_lags_and_then_catches_up(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        await w.settled()
-        w["b"].disk.capacity = w["b"].disk.used_bytes
-        for n in range(40):
-            payload = bytes(100_000)
-            assert await publish(leader, f"{n}", payload=payload) == Placement(n)
-        status = w["a"].replica_manager.status(FIRST)
-        assert status is not None
-        assert status.lag["b"] > 0
-        w["b"].disk.capacity = 1 << 40
-        await w.settled()
+async def test_a_follower_with_a_full_disk_lags_and_then_catches_up(three) -> None:
+    leader = await three.leader()
+    await three.settled()
+    three["b"].disk.capacity = three["b"].disk.used_bytes
+    for n in range(40):
+        payload = bytes(100_000)
+        assert await publish(leader, f"{n}", payload=payload) == Placement(n)
+    status = three["a"].replica_manager.status(FIRST)
+    assert status is not None
+    assert status.lag["b"] > 0
+    three["b"].disk.capacity = 1 << 40
+    await three.settled()
 
 
 SMALL: Final[dict[str, Any]] = {
@@ -309,29 +292,26 @@ def _lose_files(host: Host) -> None:
     host.disk._directories.discard("/d/partitions/1-0")
 
 
-async def test_a_replica_that_lost_its_files_is_no_witness_until_it_catches_up(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        await w["c"].crash()
-        await publish(leader, "one")
-        await w["b"].crash()
-        _lose_files(w["b"])
-        w.change(FIRST, epoch=2, leader="")
-        await w["a"].crash()
-        for name in "bc":
-            await w[name].start()
-        assert await w.elect() == ""
-        await w["b"].crash()
-        await w["b"].start()
-        assert await w.elect() == ""
-        await w["a"].start()
-        assert await w.elect() == "a"
-        assert isinstance(again := await publish(await w.leader(), "one"), Placement)
-        assert again.duplicates == [True]
-        await w.settled()
-        assert len(await w.fence(FIRST, 9)) == 3
+async def test_a_replica_that_lost_its_files_is_no_witness_until_it_catches_up(three) -> None:
+    leader = await three.leader()
+    await three["c"].crash()
+    await publish(leader, "one")
+    await three["b"].crash()
+    _lose_files(three["b"])
+    three.change(FIRST, epoch=2, leader="")
+    await three["a"].crash()
+    for name in "bc":
+        await three[name].start()
+    assert await three.elect() == ""
+    await three["b"].crash()
+    await three["b"].start()
+    assert await three.elect() == ""
+    await three["a"].start()
+    assert await three.elect() == "a"
+    assert isinstance(again := await publish(await three.leader(), "one"), Placement)
+    assert again.duplicates == [True]
+    await three.settled()
+    assert len(await three.fence(FIRST, 9)) == 3
 
 
 async def test_an_incomplete_replica_becomes_a_witness_after_an_unclean_election(
@@ -353,17 +333,16 @@ async def test_an_incomplete_replica_becomes_a_witness_after_an_unclean_election
         assert await publish(await w.leader(), "one") == Placement(0, [0], [True], ANY)
 
 
-async def test_a_new_empty_replica_is_a_witness(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        await w["b"].crash()
-        await w["c"].crash()
-        w.place(SECOND, "a", "b", "c")
-        await w["a"].crash()
-        w.change(SECOND, epoch=2, leader="")
-        for name in "bc":
-            await w[name].start()
-        assert await w.elect(SECOND) in {"b", "c"}
-        await w.leader(SECOND)
+async def test_a_new_empty_replica_is_a_witness(three) -> None:
+    await three["b"].crash()
+    await three["c"].crash()
+    three.place(SECOND, "a", "b", "c")
+    await three["a"].crash()
+    three.change(SECOND, epoch=2, leader="")
+    for name in "bc":
+        await three[name].start()
+    assert await three.elect(SECOND) in {"b", "c"}
+    await three.leader(SECOND)
 
 
 async def test_followers_do_not_pile_up_timers_that_have_fired(autojump_clock: MockClock) -> None:
@@ -379,23 +358,19 @@ async def test_followers_do_not_pile_up_timers_that_have_fired(autojump_clock: M
         assert replica.state.timers.wheel.next_wakeup_ms() is None
 
 
-async def test_a_dropped_replica_is_closed_and_removed_from_the_fences(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        await w.leader()
-        host = w["b"]
-        await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
-        await host.replica_manager.drop(FIRST)
-        assert host.replica_manager.held() == []
-        assert host.replica_manager.status(FIRST) is None
-        assert FIRST.directory.encode() not in host.disk.read_file("/d/fences")
-        await host.replica_manager.hold(FIRST, w.assignments[FIRST], host.plan(FIRST))
-        assert host.replica_manager.held() == [FIRST]
+async def test_a_dropped_replica_is_closed_and_removed_from_the_fences(two) -> None:
+    await two.leader()
+    host = two["b"]
+    await host.replica_manager.fence(FenceRequest([(1, 0, 5)]))
+    await host.replica_manager.drop(FIRST)
+    assert host.replica_manager.held() == []
+    assert host.replica_manager.status(FIRST) is None
+    assert FIRST.directory.encode() not in host.disk.read_file("/d/fences")
+    await host.replica_manager.hold(FIRST, two.assignments[FIRST], host.plan(FIRST))
+    assert host.replica_manager.held() == [FIRST]
 
 
-def test_an_unreadable_fences_file_stops_the_node() -> None:
-    disk = MemoryDisk()
+def test_an_unreadable_fences_file_stops_the_node(disk) -> None:
     disk.mkdir("/d")
     for body in (b"rubbish", b'{"format":2,"epochs":{},"parts":[]}'):
         disk.write_file_atomic("/d/fences", body)
@@ -409,32 +384,30 @@ def test_malformed_messages_are_rejected(body: bytes) -> None:
         decode(body, FenceRequest)
 
 
-async def test_a_malformed_request_gets_an_empty_response(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        await w.leader()
-        assert w["a"].life is not None
-        for method in ("begin", "append", "fence", "handover"):
-            assert await w["a"].life.calls.request("b", method, b"rubbish") == b""
+async def test_a_malformed_request_gets_an_empty_response(two) -> None:
+    await two.leader()
+    assert two["a"].life is not None
+    for method in ("begin", "append", "fence", "handover"):
+        assert await two["a"].life.calls.request("b", method, b"rubbish") == b""
 
 
-async def test_a_dropped_leader_does_not_wait_for_followers(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        leader = await w.leader()
-        deposed: list[object] = []
-        w["a"].replica_manager.on_deposed = deposed.append
-        await w["b"].replica_manager.drop(FIRST)
-        outcomes: list[object] = []
+async def test_a_dropped_leader_does_not_wait_for_followers(two) -> None:
+    leader = await two.leader()
+    deposed: list[object] = []
+    two["a"].replica_manager.on_deposed = deposed.append
+    await two["b"].replica_manager.drop(FIRST)
+    outcomes: list[object] = []
 
-        async def wait() -> None:
-            outcomes.append(await publish(leader, "one"))
+    async def wait() -> None:
+        outcomes.append(await publish(leader, "one"))
 
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(wait)
-            await trio.sleep(0.1)
-            with trio.fail_after(1):
-                await w["a"].replica_manager.drop(FIRST)
-        assert [type(outcome) for outcome in outcomes] == [NotLeader]
-        assert deposed == [leader]
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(wait)
+        await trio.sleep(0.1)
+        with trio.fail_after(1):
+            await two["a"].replica_manager.drop(FIRST)
+    assert [type(outcome) for outcome in outcomes] == [NotLeader]
+    assert deposed == [leader]
 
 
 async def test_a_log_reset_waits_for_disk_space(autojump_clock: MockClock) -> None:

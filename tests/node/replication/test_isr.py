@@ -74,37 +74,31 @@ def _isr(w: ReplicaCluster) -> tuple[str, ...]:
     return w.assignments[FIRST].isr
 
 
-async def test_a_dead_follower_leaves_the_isr_and_rejoins_after_catching_up(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        await w.settled()
-        await w["c"].crash()
-        await trio.sleep(100)
-        assert _isr(w) == ("a", "b", "c")
-        await publish(leader, "one")
-        await trio.sleep(4)
-        assert _isr(w) == ("a", "b", "c")
-        await trio.sleep(2)
-        assert _isr(w) == ("a", "b")
-        await w["c"].start()
-        await w.settled()
-        await trio.sleep(1)
-        assert _isr(w) == ("a", "b", "c")
+async def test_a_dead_follower_leaves_the_isr_and_rejoins_after_catching_up(three) -> None:
+    leader = await three.leader()
+    await three.settled()
+    await three["c"].crash()
+    await trio.sleep(100)
+    assert _isr(three) == ("a", "b", "c")
+    await publish(leader, "one")
+    await trio.sleep(4)
+    assert _isr(three) == ("a", "b", "c")
+    await trio.sleep(2)
+    assert _isr(three) == ("a", "b")
+    await three["c"].start()
+    await three.settled()
+    await trio.sleep(1)
+    assert _isr(three) == ("a", "b", "c")
 
 
-async def test_two_replicas_continue_with_one_after_the_lag_limit(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        leader = await w.leader()
-        await w["b"].crash()
-        with trio.fail_after(7):
-            began = trio.current_time()
-            assert await publish(leader, "one") == Placement(0)
-            assert trio.current_time() - began > 4
-        assert _isr(w) == ("a",)
+async def test_two_replicas_continue_with_one_after_the_lag_limit(two) -> None:
+    leader = await two.leader()
+    await two["b"].crash()
+    with trio.fail_after(7):
+        began = trio.current_time()
+        assert await publish(leader, "one") == Placement(0)
+        assert trio.current_time() - began > 4
+    assert _isr(two) == ("a",)
 
 
 async def test_commits_stop_rather_than_shrink_below_min_insync(autojump_clock: MockClock) -> None:
@@ -146,38 +140,34 @@ async def test_new_replicas_do_not_block_publishing_until_they_are_in_sync(
 
 
 @pytest.mark.parametrize("fate", ["unknown", "lost"])
-async def test_both_isrs_count_while_a_proposal_is_undecided(
-    autojump_clock: MockClock, fate: str
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        leader = await w.leader()
-        await w.settled()
-        w.proposals = fate
-        told, w.deaf = w.deaf, frozenset("a")
-        w.cut_off("b")
-        with trio.move_on_after(40) as timeout:
-            await publish(leader, "one")
-        assert timeout.cancelled_caught
-        assert _isr(w) == (("a",) if fate == "unknown" else ("a", "b"))
-        w.proposals, w.deaf = "decided", told
-        w.tell(FIRST)
-        with trio.fail_after(10):
-            assert await publish(leader, "two") == Placement(1)
-        assert _isr(w) == ("a",)
+async def test_both_isrs_count_while_a_proposal_is_undecided(two, fate: str) -> None:
+    leader = await two.leader()
+    await two.settled()
+    two.proposals = fate
+    told, two.deaf = two.deaf, frozenset("a")
+    two.cut_off("b")
+    with trio.move_on_after(40) as timeout:
+        await publish(leader, "one")
+    assert timeout.cancelled_caught
+    assert _isr(two) == (("a",) if fate == "unknown" else ("a", "b"))
+    two.proposals, two.deaf = "decided", told
+    two.tell(FIRST)
+    with trio.fail_after(10):
+        assert await publish(leader, "two") == Placement(1)
+    assert _isr(two) == ("a",)
 
 
-async def test_a_rejected_proposal_is_retried(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        w.proposals = "refused"
-        w.cut_off("c")
-        for n in range(15):
-            assert await publish(leader, f"{n}") == Placement(n)
-            await trio.sleep(1)
-        assert _isr(w) == ("a", "b", "c")
-        w.proposals = "decided"
-        await trio.sleep(6)
-        assert _isr(w) == ("a", "b")
+async def test_a_rejected_proposal_is_retried(three) -> None:
+    leader = await three.leader()
+    three.proposals = "refused"
+    three.cut_off("c")
+    for n in range(15):
+        assert await publish(leader, f"{n}") == Placement(n)
+        await trio.sleep(1)
+    assert _isr(three) == ("a", "b", "c")
+    three.proposals = "decided"
+    await trio.sleep(6)
+    assert _isr(three) == ("a", "b")
 
 
 async def test_a_new_replica_joins_an_isr_with_a_dead_member(autojump_clock: MockClock) -> None:
@@ -195,20 +185,19 @@ async def test_a_new_replica_joins_an_isr_with_a_dead_member(autojump_clock: Moc
         assert "c" in _isr(w)
 
 
-async def test_a_reassigned_replica_leaves_the_isr(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        await publish(leader, "one")
-        await w.settled()
-        w.change(FIRST, leaving=("b",))
-        await trio.sleep(1)
-        assert _isr(w) == ("a", "c")
-        w.change(FIRST, replicas=("a", "c"), leaving=())
-        assert await publish(leader, "two") == Placement(1)
-        assert leader is await w.leader()
-        status = w["a"].replica_manager.status(FIRST)
-        assert status is not None
-        assert list(status.lag) == ["c"]
+async def test_a_reassigned_replica_leaves_the_isr(three) -> None:
+    leader = await three.leader()
+    await publish(leader, "one")
+    await three.settled()
+    three.change(FIRST, leaving=("b",))
+    await trio.sleep(1)
+    assert _isr(three) == ("a", "c")
+    three.change(FIRST, replicas=("a", "c"), leaving=())
+    assert await publish(leader, "two") == Placement(1)
+    assert leader is await three.leader()
+    status = three["a"].replica_manager.status(FIRST)
+    assert status is not None
+    assert list(status.lag) == ["c"]
 
 
 async def test_catch_up_is_rate_limited(autojump_clock: MockClock) -> None:

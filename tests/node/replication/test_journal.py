@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import trio
-from trio.testing import MockClock
 
 from chronosdb.node.partition.removal import remove_partition
 from chronosdb.node.replication.messages import AppendItem, BeginItem, PlainPoint, Status
 from chronosdb.wal.journal_replay import read_journal
-from tests.node.replication.cluster import DATA, FIRST, Host, ReplicaCluster, publish, world
+from tests.node.replication.cluster import DATA, FIRST, Host, ReplicaCluster, publish
 
 
 async def _follower_with_a_journaled_tail(w: ReplicaCluster) -> tuple[Host, int]:
@@ -38,64 +37,56 @@ async def _end_after_a_crash(host: Host) -> int:
     return host.log().end_lsn
 
 
-async def test_truncated_records_stay_discarded(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host, lsn = await _follower_with_a_journaled_tail(w)
-        assert await _first_append(host, lsn) is Status.OK
-        assert await _end_after_a_crash(host) == lsn
+async def test_truncated_records_stay_discarded(two) -> None:
+    host, lsn = await _follower_with_a_journaled_tail(two)
+    assert await _first_append(host, lsn) is Status.OK
+    assert await _end_after_a_crash(host) == lsn
 
 
-async def test_a_truncation_is_not_taken_for_a_loss(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host, lsn = await _follower_with_a_journaled_tail(w)
-        await _first_append(host, lsn)
-        await trio.sleep(2)  # The watermarks are synced.
-        await _end_after_a_crash(host)
-        assert await w.fence(FIRST, 3) == {"b": (1, lsn)}
+async def test_a_truncation_is_not_taken_for_a_loss(two) -> None:
+    host, lsn = await _follower_with_a_journaled_tail(two)
+    await _first_append(host, lsn)
+    await trio.sleep(2)  # The watermarks are synced.
+    await _end_after_a_crash(host)
+    assert await two.fence(FIRST, 3) == {"b": (1, lsn)}
 
 
-async def test_a_reset_log_stays_empty(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host, lsn = await _follower_with_a_journaled_tail(w)
-        await _first_append(host, lsn, PlainPoint(0, 0, 0, 0))
-        await trio.sleep(0.1)
-        assert await _end_after_a_crash(host) == 0
-        assert not host.log().recovery.corruption
+async def test_a_reset_log_stays_empty(two) -> None:
+    host, lsn = await _follower_with_a_journaled_tail(two)
+    await _first_append(host, lsn, PlainPoint(0, 0, 0, 0))
+    await trio.sleep(0.1)
+    assert await _end_after_a_crash(host) == 0
+    assert not host.log().recovery.corruption
 
 
-async def test_a_replica_that_left_and_returned_starts_empty(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host, _ = await _follower_with_a_journaled_tail(w)
-        await host.replica_manager.drop(FIRST)
-        remove_partition(host.disk, DATA, host.views, FIRST)
-        await host.replica_manager.hold(FIRST, w.assignments[FIRST], host.plan(FIRST))
-        assert await _end_after_a_crash(host) == 0
-        assert host.log().recovery.torn_bytes == 0
-        assert not host.log().recovery.corruption
+async def test_a_replica_that_left_and_returned_starts_empty(two) -> None:
+    host, _ = await _follower_with_a_journaled_tail(two)
+    await host.replica_manager.drop(FIRST)
+    remove_partition(host.disk, DATA, host.views, FIRST)
+    await host.replica_manager.hold(FIRST, two.assignments[FIRST], host.plan(FIRST))
+    assert await _end_after_a_crash(host) == 0
+    assert host.log().recovery.torn_bytes == 0
+    assert not host.log().recovery.corruption
 
 
-async def test_a_quarantined_log_keeps_its_records_and_its_successor_gets_none(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        host, _ = await _follower_with_a_journaled_tail(w)
-        assert await _first_append(host, 0) is Status.AGAIN
-        await trio.sleep(0.1)
-        assert await _end_after_a_crash(host) == 0
-        assert not host.log().recovery.corruption
-        [aside] = [path for path in host.disk.files() if "aside" in path and path.endswith(".log")]
-        assert b"uncommitted" in host.disk.read_file(aside)
+async def test_a_quarantined_log_keeps_its_records_and_its_successor_gets_none(two) -> None:
+    host, _ = await _follower_with_a_journaled_tail(two)
+    assert await _first_append(host, 0) is Status.AGAIN
+    await trio.sleep(0.1)
+    assert await _end_after_a_crash(host) == 0
+    assert not host.log().recovery.corruption
+    [aside] = [path for path in host.disk.files() if "aside" in path and path.endswith(".log")]
+    assert b"uncommitted" in host.disk.read_file(aside)
 
 
-async def test_a_log_that_lost_replayed_records_is_incomplete(autojump_clock: MockClock) -> None:
+async def test_a_log_that_lost_replayed_records_is_incomplete(two) -> None:
     """A replay raises the watermarks, as a sync of the log would have."""
-    async with world(autojump_clock, "a", "b") as w:
-        host, _ = await _follower_with_a_journaled_tail(w)
-        await trio.sleep(2)  # The watermarks are synced.
-        await host.crash()
-        path = f"{DATA.partition(FIRST.directory)}/{0:020d}.log"
-        old = host.disk.read_file(path)
-        host.empty_journal()
-        host.disk.write_file_atomic(path, old)
-        await host.start()
-        assert await w.fence(FIRST, 3) == {}
+    host, _ = await _follower_with_a_journaled_tail(two)
+    await trio.sleep(2)  # The watermarks are synced.
+    await host.crash()
+    path = f"{DATA.partition(FIRST.directory)}/{0:020d}.log"
+    old = host.disk.read_file(path)
+    host.empty_journal()
+    host.disk.write_file_atomic(path, old)
+    await host.start()
+    assert await two.fence(FIRST, 3) == {}

@@ -19,90 +19,82 @@ from chronosdb.wire.messages import Subscribe
 from tests.node.replication.cluster import FIRST, publish, world
 
 
-async def test_a_leader_without_a_lease_commits_but_does_not_serve(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        leader = await w.leader()
-        assert w["a"].life is not None
-        w["a"].life.lease.set(held=False)
-        assert w["a"].replica_manager.leading(FIRST) is None
-        assert not leader.may_send()
-        assert await publish(leader, "under way") == Placement(0)
-        w["a"].life.lease.set(held=True)
-        assert w["a"].replica_manager.leading(FIRST) is leader
-        assert leader.may_send()
+async def test_a_leader_without_a_lease_commits_but_does_not_serve(two) -> None:
+    leader = await two.leader()
+    assert two["a"].life is not None
+    two["a"].life.lease.set(held=False)
+    assert two["a"].replica_manager.leading(FIRST) is None
+    assert not leader.may_send()
+    assert await publish(leader, "under way") == Placement(0)
+    two["a"].life.lease.set(held=True)
+    assert two["a"].replica_manager.leading(FIRST) is leader
+    assert leader.may_send()
 
 
-async def test_a_leader_without_a_lease_does_not_busy_loop(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        leader = await w.leader()
-        looked = 0
-        may_send = leader._dispatcher.may_send
+async def test_a_leader_without_a_lease_does_not_busy_loop(two) -> None:
+    leader = await two.leader()
+    looked = 0
+    may_send = leader._dispatcher.may_send
 
-        def counted() -> bool:
-            nonlocal looked
-            looked += 1
-            assert looked < 100, "busy"
-            return may_send()
+    def counted() -> bool:
+        nonlocal looked
+        looked += 1
+        assert looked < 100, "busy"
+        return may_send()
 
-        leader.send_only_while(counted)
-        await await_callback(partial(leader.create_group, "g", "earliest"))
-        leader.open_group("g", RetryPolicy(ack_timeout_ms=5000))
-        request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)
-        sent: list[object] = []
-        member = Subscription(1, request, "test", sent.append, lambda: True)
-        leader.set_members("g", Pool([member]), joined=True)
-        await publish(leader, "one")
-        await trio.sleep(1)
-        assert w["a"].life is not None
-        w["a"].life.lease.set(held=False)
-        await trio.sleep(30)
-        assert (looked < 10, len(sent)) == (True, 1)
-        w["a"].life.lease.set(held=True)
-        await trio.sleep(10)
-        assert len(sent) > 1
-
-
-async def test_a_transfer_pauses_writes_briefly_and_needs_a_caught_up_target(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        await publish(leader, "one")
-        replicas = w["a"].replica_manager
-        assert not await replicas.prepare_transfer(TransferRequest(1, 0, 7, "b"))
-        assert not await replicas.prepare_transfer(TransferRequest(1, 0, 1, "nobody"))
-        assert await replicas.prepare_transfer(TransferRequest(1, 0, 1, "b"))
-        placed: list[object] = []
-        async with trio.open_nursery() as nursery:
-
-            async def wait() -> None:
-                placed.append(await publish(leader, "two"))
-
-            nursery.start_soon(wait)
-            await trio.sleep(0.5)
-            assert placed == []
-        assert placed == [Placement(1)]
-        assert await replicas.prepare_transfer(TransferRequest(1, 0, 1, "b"))
-        assert await w.elect(prefer="b") == "b"
-        assert await publish(await w.leader(), "three") == Placement(2)
-        w.cut_off("c")
-        await publish(await w.leader(), "four")
-        with trio.fail_after(2):
-            assert not await w["b"].replica_manager.prepare_transfer(TransferRequest(1, 0, 2, "c"))
+    leader.send_only_while(counted)
+    await await_callback(partial(leader.create_group, "g", "earliest"))
+    leader.open_group("g", RetryPolicy(ack_timeout_ms=5000))
+    request = Subscribe(1, 1, "t", "g", "shared", "earliest", 10)
+    sent: list[object] = []
+    member = Subscription(1, request, "test", sent.append, lambda: True)
+    leader.set_members("g", Pool([member]), joined=True)
+    await publish(leader, "one")
+    await trio.sleep(1)
+    assert two["a"].life is not None
+    two["a"].life.lease.set(held=False)
+    await trio.sleep(30)
+    assert (looked < 10, len(sent)) == (True, 1)
+    two["a"].life.lease.set(held=True)
+    await trio.sleep(10)
+    assert len(sent) > 1
 
 
-async def test_a_cancelled_transfer_resumes_writes(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await w.leader()
-        w.cut_off("c")
-        await publish(leader, "one")
-        with trio.move_on_after(0.1) as asking:
-            await w["a"].replica_manager.prepare_transfer(TransferRequest(1, 0, 1, "c"))
-        assert asking.cancelled_caught
-        with trio.fail_after(5):
-            assert await publish(leader, "two") == Placement(1)
+async def test_a_transfer_pauses_writes_briefly_and_needs_a_caught_up_target(three) -> None:
+    leader = await three.leader()
+    await publish(leader, "one")
+    replicas = three["a"].replica_manager
+    assert not await replicas.prepare_transfer(TransferRequest(1, 0, 7, "b"))
+    assert not await replicas.prepare_transfer(TransferRequest(1, 0, 1, "nobody"))
+    assert await replicas.prepare_transfer(TransferRequest(1, 0, 1, "b"))
+    placed: list[object] = []
+    async with trio.open_nursery() as nursery:
+
+        async def wait() -> None:
+            placed.append(await publish(leader, "two"))
+
+        nursery.start_soon(wait)
+        await trio.sleep(0.5)
+        assert placed == []
+    assert placed == [Placement(1)]
+    assert await replicas.prepare_transfer(TransferRequest(1, 0, 1, "b"))
+    assert await three.elect(prefer="b") == "b"
+    assert await publish(await three.leader(), "three") == Placement(2)
+    three.cut_off("c")
+    await publish(await three.leader(), "four")
+    with trio.fail_after(2):
+        assert not await three["b"].replica_manager.prepare_transfer(TransferRequest(1, 0, 2, "c"))
+
+
+async def test_a_cancelled_transfer_resumes_writes(three) -> None:
+    leader = await three.leader()
+    three.cut_off("c")
+    await publish(leader, "one")
+    with trio.move_on_after(0.1) as asking:
+        await three["a"].replica_manager.prepare_transfer(TransferRequest(1, 0, 1, "c"))
+    assert asking.cancelled_caught
+    with trio.fail_after(5):
+        assert await publish(leader, "two") == Placement(1)
 
 
 @pytest.mark.parametrize("free", [0, 100_000], ids=["nothing", "records"])

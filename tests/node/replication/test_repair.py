@@ -247,22 +247,21 @@ async def test_a_log_with_commits_that_the_leader_lost_is_quarantined(
         assert await w.fence(FIRST, 2) == {}
 
 
-async def test_no_cached_events_survive_a_quarantine(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        await w.settled()
-        w.cut_off("b")
-        assert await publish(await w.leader(), "lost", due_ms=START_MS + 1) == Placement(0)
-        assert w.assignments[FIRST].isr == ("a",)
-        w.change(FIRST, leader="b", epoch=2, isr=("b",))
-        assert await publish(await w.leader(), "new", due_ms=START_MS + 2) == Placement(0)
-        w.hosts.heal()
-        while w.assignments[FIRST].isr != ("a", "b"):  # noqa: ASYNC110 - no event to wait on
-            await trio.sleep(0.1)
-        assert w["a"].replica_manager.repairs.quarantined == 1
-        assert await w.elect(prefer="a") == "a"
-        leader = await w.leader()
-        assert leader.events.reader().stored(0).batch.message_id(0) == b"new"
-        assert leader.events.reader().fired([(0, 1)]).due_ms.tolist() == [START_MS + 2]
+async def test_no_cached_events_survive_a_quarantine(two) -> None:
+    await two.settled()
+    two.cut_off("b")
+    assert await publish(await two.leader(), "lost", due_ms=START_MS + 1) == Placement(0)
+    assert two.assignments[FIRST].isr == ("a",)
+    two.change(FIRST, leader="b", epoch=2, isr=("b",))
+    assert await publish(await two.leader(), "new", due_ms=START_MS + 2) == Placement(0)
+    two.hosts.heal()
+    while two.assignments[FIRST].isr != ("a", "b"):  # noqa: ASYNC110 - no event to wait on
+        await trio.sleep(0.1)
+    assert two["a"].replica_manager.repairs.quarantined == 1
+    assert await two.elect(prefer="a") == "a"
+    leader = await two.leader()
+    assert leader.events.reader().stored(0).batch.message_id(0) == b"new"
+    assert leader.events.reader().fired([(0, 1)]).due_ms.tolist() == [START_MS + 2]
 
 
 async def test_a_newer_epoch_cancels_a_pending_quarantine(autojump_clock: MockClock) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import trio
-from trio.testing import MockClock
 
 from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.wal import MemoryKV
-from tests.node.replication.cluster import FIRST, Host, publish, world
+from tests.node.replication.cluster import FIRST, Host, publish
 
 
 async def _drop(host: Host) -> None:
@@ -21,49 +20,43 @@ async def _drop(host: Host) -> None:
     host.views = MemoryKV()
 
 
-async def test_a_leader_that_missed_the_reassignment_discards_old_progress(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        assert await publish(await w.leader(), "one") == Placement(0)
-        await w.settled()
-        w.change(FIRST, leaving=("b",))
-        await trio.sleep(1)
-        assert w.assignments[FIRST].isr == ("a",)
-        w.deaf = frozenset("a")
-        w.change(FIRST, replicas=("a",), leaving=())
-        await _drop(w["b"])
-        back = w.change(FIRST, replicas=("a", "b"))
-        await w["b"].replica_manager.hold(FIRST, back, w["b"].plan(FIRST))
-        w.deaf = frozenset()
-        w.tell(FIRST)
-        await trio.sleep(5)
-        assert w.assignments[FIRST].isr == ("a", "b")
-        await w["a"].crash()
-        assert await w.elect() == "b"
-        w.change(FIRST, isr=("b",))
-        assert await publish(await w.leader(), "two") == Placement(1)
+async def test_a_leader_that_missed_the_reassignment_discards_old_progress(two) -> None:
+    assert await publish(await two.leader(), "one") == Placement(0)
+    await two.settled()
+    two.change(FIRST, leaving=("b",))
+    await trio.sleep(1)
+    assert two.assignments[FIRST].isr == ("a",)
+    two.deaf = frozenset("a")
+    two.change(FIRST, replicas=("a",), leaving=())
+    await _drop(two["b"])
+    back = two.change(FIRST, replicas=("a", "b"))
+    await two["b"].replica_manager.hold(FIRST, back, two["b"].plan(FIRST))
+    two.deaf = frozenset()
+    two.tell(FIRST)
+    await trio.sleep(5)
+    assert two.assignments[FIRST].isr == ("a", "b")
+    await two["a"].crash()
+    assert await two.elect() == "b"
+    two.change(FIRST, isr=("b",))
+    assert await publish(await two.leader(), "two") == Placement(1)
 
 
-async def test_a_replica_about_to_be_dropped_does_not_rejoin_the_isr(
-    autojump_clock: MockClock,
-) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        assert await publish(await w.leader(), "one") == Placement(0)
-        await w.settled()
-        w.change(FIRST, leaving=("b",))
-        await trio.sleep(1)
-        w.deaf = frozenset("b")
-        w.change(FIRST, replicas=("a",), leaving=())
-        await trio.sleep(0.5)
-        w.change(FIRST, replicas=("a", "b"))
-        await trio.sleep(1)
-        await _drop(w["b"])
-        w.deaf = frozenset()
-        await w["b"].replica_manager.hold(FIRST, w.assignments[FIRST], w["b"].plan(FIRST))
-        await trio.sleep(5)
-        assert w.assignments[FIRST].isr == ("a", "b")
-        await w["a"].crash()
-        assert await w.elect() == "b"
-        w.change(FIRST, isr=("b",))
-        assert await publish(await w.leader(), "two") == Placement(1)
+async def test_a_replica_about_to_be_dropped_does_not_rejoin_the_isr(two) -> None:
+    assert await publish(await two.leader(), "one") == Placement(0)
+    await two.settled()
+    two.change(FIRST, leaving=("b",))
+    await trio.sleep(1)
+    two.deaf = frozenset("b")
+    two.change(FIRST, replicas=("a",), leaving=())
+    await trio.sleep(0.5)
+    two.change(FIRST, replicas=("a", "b"))
+    await trio.sleep(1)
+    await _drop(two["b"])
+    two.deaf = frozenset()
+    await two["b"].replica_manager.hold(FIRST, two.assignments[FIRST], two["b"].plan(FIRST))
+    await trio.sleep(5)
+    assert two.assignments[FIRST].isr == ("a", "b")
+    await two["a"].crash()
+    assert await two.elect() == "b"
+    two.change(FIRST, isr=("b",))
+    assert await publish(await two.leader(), "two") == Placement(1)

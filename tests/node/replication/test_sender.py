@@ -43,31 +43,27 @@ async def test_a_failing_follower_is_retried_with_backoff(
         await w.settled()
 
 
-async def test_sending_resumes_when_other_traffic_has_drained(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b") as w:
-        leader = await w.leader()
-        await w.settled()
-        await trio.sleep(1)
-        assert w["a"].life is not None
-        late = msgspec.msgpack.encode([1, 0, True, bytes(250_000)])
-        for _ in range(20):
-            assert w["a"].life.peers.send("b", Channel.CALLS, late)
-        with trio.fail_after(0.5):
-            assert await publish(leader, "one") == Placement(0)
+async def test_sending_resumes_when_other_traffic_has_drained(two) -> None:
+    leader = await two.leader()
+    await two.settled()
+    await trio.sleep(1)
+    assert two["a"].life is not None
+    late = msgspec.msgpack.encode([1, 0, True, bytes(250_000)])
+    for _ in range(20):
+        assert two["a"].life.peers.send("b", Channel.CALLS, late)
+    with trio.fail_after(0.5):
+        assert await publish(leader, "one") == Placement(0)
 
 
 @pytest.mark.parametrize(("events", "nbytes"), [soak(20, 500_000), (2, 4_000_000)])
-async def test_a_follower_on_a_slow_link_catches_up(
-    autojump_clock: MockClock, events: int, nbytes: int
-) -> None:
+async def test_a_follower_on_a_slow_link_catches_up(two, events: int, nbytes: int) -> None:
     """One append takes longer than the base request timeout."""
-    async with world(autojump_clock, "a", "b") as w:
-        await w.settled()
-        await w["b"].crash()
-        w.change(FIRST, isr=("a",))
-        leader = await w.leader()
-        for n in range(events):
-            assert await publish(leader, f"{n}", payload=bytes(nbytes)) == Placement(n)
-        w.hosts.bytes_per_s = 50_000
-        await w["b"].start()
-        await w.settled(within_s=300)
+    await two.settled()
+    await two["b"].crash()
+    two.change(FIRST, isr=("a",))
+    leader = await two.leader()
+    for n in range(events):
+        assert await publish(leader, f"{n}", payload=bytes(nbytes)) == Placement(n)
+    two.hosts.bytes_per_s = 50_000
+    await two["b"].start()
+    await two.settled(within_s=300)

@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import trio
-from trio.testing import MockClock
 
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Placement
-from tests.node.replication.cluster import ReplicaCluster, publish, world
+from tests.node.replication.cluster import ReplicaCluster, publish
 
 
 async def _quiet_leader(w: ReplicaCluster) -> Partition:
@@ -24,37 +23,33 @@ async def _publish_ms(leader: Partition, name: str, acks: Acks | None = None) ->
     return (trio.current_time() - began_s) * 1000
 
 
-async def test_the_spare_follower_gets_records_within_50_ms(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        assert await _publish_ms(await _quiet_leader(w), "one") < 1
-        await trio.sleep(0.01)
-        assert w["c"].log().end_lsn < w["b"].log().end_lsn == w["a"].log().end_lsn
-        await trio.sleep(0.042)
-        assert w["c"].records() == w["a"].records()
+async def test_the_spare_follower_gets_records_within_50_ms(three) -> None:
+    assert await _publish_ms(await _quiet_leader(three), "one") < 1
+    await trio.sleep(0.01)
+    assert three["c"].log().end_lsn < three["b"].log().end_lsn == three["a"].log().end_lsn
+    await trio.sleep(0.042)
+    assert three["c"].records() == three["a"].records()
 
 
-async def test_acks_all_waits_for_no_spare_follower(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        assert await _publish_ms(await _quiet_leader(w), "one", Acks.ALL) < 1
-        assert w["c"].records() == w["a"].records()
+async def test_acks_all_waits_for_no_spare_follower(three) -> None:
+    assert await _publish_ms(await _quiet_leader(three), "one", Acks.ALL) < 1
+    assert three["c"].records() == three["a"].records()
 
 
-async def test_a_silent_preferred_follower_delays_one_commit(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await _quiet_leader(w)
-        w.cut_off("b")
-        assert await _publish_ms(leader, "first") < 52
-        assert max([await _publish_ms(leader, f"{n}") for n in range(5)]) < 1
+async def test_a_silent_preferred_follower_delays_one_commit(three) -> None:
+    leader = await _quiet_leader(three)
+    three.cut_off("b")
+    assert await _publish_ms(leader, "first") < 52
+    assert max([await _publish_ms(leader, f"{n}") for n in range(5)]) < 1
 
 
-async def test_a_slow_preferred_follower_becomes_the_spare(autojump_clock: MockClock) -> None:
-    async with world(autojump_clock, "a", "b", "c") as w:
-        leader = await _quiet_leader(w)
-        assert w["b"].life is not None
-        w["b"].life.threads.delay_s = lambda: 0.004
-        took_ms = []
-        for n in range(5):
-            took_ms.append(await _publish_ms(leader, f"{n}"))
-            await trio.sleep(0.1)
-        assert took_ms[0] > 7
-        assert max(took_ms[1:]) < 1
+async def test_a_slow_preferred_follower_becomes_the_spare(three) -> None:
+    leader = await _quiet_leader(three)
+    assert three["b"].life is not None
+    three["b"].life.threads.delay_s = lambda: 0.004
+    took_ms = []
+    for n in range(5):
+        took_ms.append(await _publish_ms(leader, f"{n}"))
+        await trio.sleep(0.1)
+    assert took_ms[0] > 7
+    assert max(took_ms[1:]) < 1

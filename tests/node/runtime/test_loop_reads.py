@@ -42,26 +42,25 @@ async def test_leveldb_reads_give_way_while_one_hangs(tmp_path, monkeypatch):
     root.close()
 
 
-async def test_requests_wait_for_a_stalled_lookup_and_then_get_the_right_answer(clock):
-    async with topic_broker(clock) as (node, client):
-        await client.publish(event("a"))
-        await node.restart()  # The id is now in the views only.
-        await client.reconnect()
-        other = await node.connect()
-        await client.publish(event("b"))
-        async with trio.open_nursery() as nursery:
-            with node.threads.held("read_briefly"):
-                request, found = await client.publish_later(event("a")), []
+async def test_requests_wait_for_a_stalled_lookup_and_then_get_the_right_answer(node, client):
+    await client.publish(event("a"))
+    await node.restart()  # The id is now in the views only.
+    await client.reconnect()
+    other = await node.connect()
+    await client.publish(event("b"))
+    async with trio.open_nursery() as nursery:
+        with node.threads.held("read_briefly"):
+            request, found = await client.publish_later(event("a")), []
 
-                async def get():
-                    found.append(await other.get("a"))
+            async def get():
+                found.append(await other.get("a"))
 
-                nursery.start_soon(get)
-                await trio.sleep(1)
-                assert not found
-        assert found[0].offset == 0
-        with trio.fail_after(1):
-            assert (await client.reply(request)).duplicates == b"\1"
+            nursery.start_soon(get)
+            await trio.sleep(1)
+            assert not found
+    assert found[0].offset == 0
+    with trio.fail_after(1):
+        assert (await client.reply(request)).duplicates == b"\1"
 
 
 async def test_a_stalled_load_of_timers_loses_none(clock):

@@ -11,7 +11,6 @@ from chronosdb.client import Conflict, InvalidArgument, NotFound
 from chronosdb.node.schedules.schedule import encode_spec
 from chronosdb.wire import messages as m
 from tests.node.schedules.test_cluster_schedules import PARTITIONS
-from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, broker
 from tests.support.schedule_owner import spec
 
@@ -119,21 +118,20 @@ async def test_a_repeated_trigger_stores_one_event(clock: MockClock, skip) -> No
 
 
 @pytest.mark.soak
-async def test_runs_do_not_overlap_through_a_failover(clock: MockClock) -> None:
-    async with cluster(clock) as nodes:
-        await nodes.topic(partitions=PARTITIONS)
-        async with nodes.library(timeout_s=60) as db:
-            await db.schedules.put("s", "t", b"", every=2, overlap="skip", paused=True)
-            first = await db.schedules.trigger("s")
-            await db.schedules.resume("s")
-            await (await nodes.raft_leader()).kill()
-            await trio.sleep(15)
-            async with db.consume("t", group="g", mode="shared") as events:
-                async with await events.receive(5) as event:
-                    assert event.message_id == first
-                    assert await events.receive(5) is None
-                for _ in range(4):
-                    await (await events.receive(3)).ack()
+async def test_runs_do_not_overlap_through_a_failover(nodes) -> None:
+    await nodes.topic(partitions=PARTITIONS)
+    async with nodes.library(timeout_s=60) as db:
+        await db.schedules.put("s", "t", b"", every=2, overlap="skip", paused=True)
+        first = await db.schedules.trigger("s")
+        await db.schedules.resume("s")
+        await (await nodes.raft_leader()).kill()
+        await trio.sleep(15)
+        async with db.consume("t", group="g", mode="shared") as events:
+            async with await events.receive(5) as event:
+                assert event.message_id == first
+                assert await events.receive(5) is None
+            for _ in range(4):
+                await (await events.receive(3)).ack()
 
 
 @pytest.mark.parametrize("rule", [{"every": 10}, {"cron": "*/10 * * * * *"}])

@@ -15,6 +15,7 @@ from chronosdb.node.schedules.scheduler import Scheduler
 from chronosdb.raft import AdvanceSchedules, Command, Result, ScheduleInfo
 from chronosdb.sched import Wanted
 from chronosdb.wire.errors import Overloaded
+from tests.support.fixtures import fixture_of
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.schedule_owner import (
     DAY_MS,
@@ -27,49 +28,47 @@ from tests.support.schedule_owner import (
     owner,
 )
 
+one = fixture_of(owner)
 
-async def test_an_interval_fires_on_the_millisecond(clock: MockClock) -> None:
-    async with owner(clock) as one:
-        schedule = await one.put(every_ms=MINUTE_MS, key=b"k")
-        got = await one.receive_for(5 * MINUTE_MS + 500)
-        times = [START_MS + n * MINUTE_MS for n in range(1, 6)]
-        assert [d.schedule_ts for d in got] == [d.arrived_ms for d in got] == times
-        assert {d.payload for d in got} == {b"tick"}
-        assert {d.key for d in got} == {b"k"}
-        ids = [f"s/{schedule.generation}/{ms}" for ms in times]
-        assert [d.message_id for d in got] == ids
+
+async def test_an_interval_fires_on_the_millisecond(one) -> None:
+    schedule = await one.put(every_ms=MINUTE_MS, key=b"k")
+    got = await one.receive_for(5 * MINUTE_MS + 500)
+    times = [START_MS + n * MINUTE_MS for n in range(1, 6)]
+    assert [d.schedule_ts for d in got] == [d.arrived_ms for d in got] == times
+    assert {d.payload for d in got} == {b"tick"}
+    assert {d.key for d in got} == {b"k"}
+    ids = [f"s/{schedule.generation}/{ms}" for ms in times]
+    assert [d.message_id for d in got] == ids
 
 
 @pytest.mark.usefixtures("steady")
-async def test_cron_fires_by_the_clock_of_its_zone(clock: MockClock) -> None:
+async def test_cron_fires_by_the_clock_of_its_zone(one) -> None:
     """Half past eight in Calcutta is three o'clock in UTC."""
-    async with owner(clock) as one:
-        await one.put(cron="30 8 * * *", tz="Asia/Kolkata")
-        [got] = await one.receive_for(DAY_MS)
-        assert got.arrived_ms % DAY_MS == 3 * HOUR_MS
+    await one.put(cron="30 8 * * *", tz="Asia/Kolkata")
+    [got] = await one.receive_for(DAY_MS)
+    assert got.arrived_ms % DAY_MS == 3 * HOUR_MS
 
 
-async def test_events_are_published_shortly_before_they_are_due(clock: MockClock) -> None:
-    async with owner(clock) as one:
-        schedule = await one.put(every_ms=HOUR_MS)
-        first = f"s/{schedule.generation}/{START_MS + HOUR_MS}"
-        await one.node.wait(HOUR_MS - LEAD_MS - 1)
-        assert (await one.client.get(first)).state == ""
-        await one.node.wait(LEAD_MS - 500)
-        assert (await one.client.get(first)).state == "pending"
+async def test_events_are_published_shortly_before_they_are_due(one) -> None:
+    schedule = await one.put(every_ms=HOUR_MS)
+    first = f"s/{schedule.generation}/{START_MS + HOUR_MS}"
+    await one.node.wait(HOUR_MS - LEAD_MS - 1)
+    assert (await one.client.get(first)).state == ""
+    await one.node.wait(LEAD_MS - 500)
+    assert (await one.client.get(first)).state == "pending"
 
 
 @pytest.mark.parametrize("moment_ms", [0, LEAD_MS // 2, LEAD_MS + 500])
-async def test_a_crash_repeats_and_loses_nothing(clock: MockClock, moment_ms: int) -> None:
-    async with owner(clock) as one:
-        await one.put(every_ms=SECOND_MS)
-        got = await one.receive_for(moment_ms + 10 * SECOND_MS)
-        await one.crash_and_restart(7_300)
-        got += await one.receive_for(10 * SECOND_MS)
-        last = occurrence(got[-1])
-        assert occurrences(got) == list(range(START_MS + SECOND_MS, last + 1, SECOND_MS))
-        assert len({d.offset for d in got}) == len(got)
-        assert last > START_MS + moment_ms + 25 * SECOND_MS
+async def test_a_crash_repeats_and_loses_nothing(one, moment_ms: int) -> None:
+    await one.put(every_ms=SECOND_MS)
+    got = await one.receive_for(moment_ms + 10 * SECOND_MS)
+    await one.crash_and_restart(7_300)
+    got += await one.receive_for(10 * SECOND_MS)
+    last = occurrence(got[-1])
+    assert occurrences(got) == list(range(START_MS + SECOND_MS, last + 1, SECOND_MS))
+    assert len({d.offset for d in got}) == len(got)
+    assert last > START_MS + moment_ms + 25 * SECOND_MS
 
 
 @pytest.mark.parametrize("window_ms", [0, 7 * DAY_MS])
@@ -100,36 +99,34 @@ async def test_an_unrecorded_occurrence_is_not_stored_again(
     [("all", 60), ("latest", 1), ("none", 0), (10 * MINUTE_MS, 10), (0, 0), (DAY_MS, 60)],
 )
 async def test_missed_occurrences_follow_the_catch_up_policy(
-    clock: MockClock, catch_up: str | int, made_up: int
+    one, catch_up: str | int, made_up: int
 ) -> None:
     """The node is down for an hour and misses 60 occurrences."""
-    async with owner(clock) as one:
-        await one.put(cron="* * * * *", catch_up=catch_up)
-        # Stop 20 seconds before the minute, when the next event is not published yet.
-        await one.receive_for(MINUTE_MS - START_MS % MINUTE_MS + MINUTE_MS - 20 * SECOND_MS)
-        before_ms = one.node.now_ms
-        await one.crash_and_restart(HOUR_MS)
-        back_ms = one.node.now_ms
-        got = occurrences(await one.receive_for(2 * MINUTE_MS))
-        late = [ms for ms in got if ms <= back_ms]
-        newest = back_ms // MINUTE_MS * MINUTE_MS
-        assert late == list(range(newest, before_ms, -MINUTE_MS))[:made_up][::-1]
-        assert [ms for ms in got if ms > back_ms] == [newest + MINUTE_MS, newest + 2 * MINUTE_MS]
+    await one.put(cron="* * * * *", catch_up=catch_up)
+    # Stop 20 seconds before the minute, when the next event is not published yet.
+    await one.receive_for(MINUTE_MS - START_MS % MINUTE_MS + MINUTE_MS - 20 * SECOND_MS)
+    before_ms = one.node.now_ms
+    await one.crash_and_restart(HOUR_MS)
+    back_ms = one.node.now_ms
+    got = occurrences(await one.receive_for(2 * MINUTE_MS))
+    late = [ms for ms in got if ms <= back_ms]
+    newest = back_ms // MINUTE_MS * MINUTE_MS
+    assert late == list(range(newest, before_ms, -MINUTE_MS))[:made_up][::-1]
+    assert [ms for ms in got if ms > back_ms] == [newest + MINUTE_MS, newest + 2 * MINUTE_MS]
 
 
-async def test_a_large_backlog_does_not_delay_other_schedules(clock: MockClock) -> None:
-    async with owner(clock) as one:
-        await one.put("busy", cron="* * * * * *", end_ms=START_MS + HOUR_MS)
-        await one.put("other", cron="*/10 * * * * *", catch_up="none")
-        got = await one.receive_for(SECOND_MS + 500)
-        await one.crash_and_restart(HOUR_MS)
-        back_ms = one.node.now_ms
-        got += await one.receive_for(30 * SECOND_MS)
-        busy = [occurrence(d) for d in got if d.message_id.startswith("busy/")]
-        assert busy == list(range(START_MS + SECOND_MS, START_MS + HOUR_MS, SECOND_MS))
-        other = [d for d in got if d.message_id.startswith("other/") and occurrence(d) > back_ms]
-        assert [d.arrived_ms for d in other] == occurrences(other)
-        assert len(other) == 3
+async def test_a_large_backlog_does_not_delay_other_schedules(one) -> None:
+    await one.put("busy", cron="* * * * * *", end_ms=START_MS + HOUR_MS)
+    await one.put("other", cron="*/10 * * * * *", catch_up="none")
+    got = await one.receive_for(SECOND_MS + 500)
+    await one.crash_and_restart(HOUR_MS)
+    back_ms = one.node.now_ms
+    got += await one.receive_for(30 * SECOND_MS)
+    busy = [occurrence(d) for d in got if d.message_id.startswith("busy/")]
+    assert busy == list(range(START_MS + SECOND_MS, START_MS + HOUR_MS, SECOND_MS))
+    other = [d for d in got if d.message_id.startswith("other/") and occurrence(d) > back_ms]
+    assert [d.arrived_ms for d in other] == occurrences(other)
+    assert len(other) == 3
 
 
 async def test_recall_skips_occurrences_missed_during_the_downtime(
@@ -210,39 +207,35 @@ async def test_start_is_inclusive_and_end_is_exclusive(clock: MockClock) -> None
         assert (await one.get()).next_ms is None
 
 
-async def test_a_start_in_the_past_only_aligns_the_interval(clock: MockClock) -> None:
-    async with owner(clock) as one:
-        await one.put(every_ms=HOUR_MS, start_ms=START_MS - DAY_MS - MINUTE_MS)
-        assert occurrences(await one.receive_for(HOUR_MS)) == [START_MS + HOUR_MS - MINUTE_MS]
+async def test_a_start_in_the_past_only_aligns_the_interval(one) -> None:
+    await one.put(every_ms=HOUR_MS, start_ms=START_MS - DAY_MS - MINUTE_MS)
+    assert occurrences(await one.receive_for(HOUR_MS)) == [START_MS + HOUR_MS - MINUTE_MS]
 
 
-async def test_jitter_delays_each_event_and_is_the_same_after_a_crash(clock: MockClock) -> None:
-    async with owner(clock) as one:
-        await one.put(cron="* * * * *", jitter_ms=30_000)
-        await one.receive_for(5 * MINUTE_MS)
-        await one.crash_and_restart(0)
-        got = await one.receive_for(20 * MINUTE_MS)
-        delays = [d.schedule_ts - occurrence(d) for d in got]
-        assert all(0 <= delay <= 30_000 for delay in delays)
-        assert len(set(delays)) > 10
+async def test_jitter_delays_each_event_and_is_the_same_after_a_crash(one) -> None:
+    await one.put(cron="* * * * *", jitter_ms=30_000)
+    await one.receive_for(5 * MINUTE_MS)
+    await one.crash_and_restart(0)
+    got = await one.receive_for(20 * MINUTE_MS)
+    delays = [d.schedule_ts - occurrence(d) for d in got]
+    assert all(0 <= delay <= 30_000 for delay in delays)
+    assert len(set(delays)) > 10
 
 
-async def test_a_clock_step_forward_counts_as_downtime(clock: MockClock) -> None:
-    async with owner(clock) as one:
-        await one.put(cron="0 * * * *", catch_up="latest")
-        await one.receive_for(MINUTE_MS)
-        one.node.step_clock(DAY_MS)
-        got = await one.receive_for(SECOND_MS)
-        assert occurrences(got) == [one.node.now_ms // HOUR_MS * HOUR_MS]
+async def test_a_clock_step_forward_counts_as_downtime(one) -> None:
+    await one.put(cron="0 * * * *", catch_up="latest")
+    await one.receive_for(MINUTE_MS)
+    one.node.step_clock(DAY_MS)
+    got = await one.receive_for(SECOND_MS)
+    assert occurrences(got) == [one.node.now_ms // HOUR_MS * HOUR_MS]
 
 
-async def test_a_clock_set_back_fires_nothing_twice(clock: MockClock) -> None:
-    async with owner(clock) as one:
-        await one.put(every_ms=MINUTE_MS)
-        got = await one.receive_for(10 * MINUTE_MS + 500)
-        one.node.step_clock(-5 * MINUTE_MS)
-        got += await one.receive_for(10 * MINUTE_MS)
-        assert occurrences(got) == [START_MS + n * MINUTE_MS for n in range(1, 16)]
+async def test_a_clock_set_back_fires_nothing_twice(one) -> None:
+    await one.put(every_ms=MINUTE_MS)
+    got = await one.receive_for(10 * MINUTE_MS + 500)
+    one.node.step_clock(-5 * MINUTE_MS)
+    got += await one.receive_for(10 * MINUTE_MS)
+    assert occurrences(got) == [START_MS + n * MINUTE_MS for n in range(1, 16)]
 
 
 async def test_many_schedules_share_rounds(clock: MockClock) -> None:

@@ -14,7 +14,7 @@ from chronosdb.wire import encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.limits import MAX_PAYLOAD_BYTES, MAX_TRANSACTION_EFFECTS
 from tests.node.transactions.support import forward, letters, partition_of, stage, stored
-from tests.support.in_process import START_MS, topic_broker
+from tests.support.in_process import START_MS
 from tests.support.raw_client import event as row
 
 
@@ -111,14 +111,13 @@ async def raw_commit(client, token, subscription=7):
     return True
 
 
-async def test_a_delayed_frame_cannot_commit_after_a_refusal(autojump_clock):
-    async with topic_broker(autojump_clock) as (node, client):
-        await client.publish(row("a"))
-        await client.call(m.Subscribe, 7, "t", "g", "shared", "earliest", 1)
-        await client.next_event()
-        assert not await raw_commit(await node.connect(), 1, None)
-        assert not await raw_commit(client, 1)
-        assert await raw_commit(client, 2)
+async def test_a_delayed_frame_cannot_commit_after_a_refusal(node, client):
+    await client.publish(row("a"))
+    await client.call(m.Subscribe, 7, "t", "g", "shared", "earliest", 1)
+    await client.next_event()
+    assert not await raw_commit(await node.connect(), 1, None)
+    assert not await raw_commit(client, 1)
+    assert await raw_commit(client, 2)
 
 
 async def test_of_two_commits_in_one_write_only_one_counts(autojump_clock):

@@ -27,34 +27,32 @@ async def call_of(db, net):
     return net.receiver.calls[-1]
 
 
-async def test_headers_and_a_given_secret_outlast_rotations_updates_and_restarts(clock):
-    async with hooked(clock) as (node, db, net):
-        issued = await db.webhooks.create("t", "g", URL, headers=HEADERS, secret=SECRET)
-        assert (issued.secret, issued.webhook.header_names) == (
-            SECRET,
-            ("authorization", "x-api-key"),
-        )
-        generated = (await db.webhooks.rotate("t", "g", overlap="1m")).secret
-        await db.webhooks.update("t", "g", url=URL + "/moved", timeout=5)
-        await node.restart()
-        call = await call_of(db, net)
-        assert call.headers["authorization"] == HEADERS["Authorization"]
-        assert (call.is_signed_with(SECRET), call.is_signed_with(generated)) == (True, True)
+async def test_headers_and_a_given_secret_outlast_rotations_updates_and_restarts(node, db, net):
+    issued = await db.webhooks.create("t", "g", URL, headers=HEADERS, secret=SECRET)
+    assert (issued.secret, issued.webhook.header_names) == (
+        SECRET,
+        ("authorization", "x-api-key"),
+    )
+    generated = (await db.webhooks.rotate("t", "g", overlap="1m")).secret
+    await db.webhooks.update("t", "g", url=URL + "/moved", timeout=5)
+    await node.restart()
+    call = await call_of(db, net)
+    assert call.headers["authorization"] == HEADERS["Authorization"]
+    assert (call.is_signed_with(SECRET), call.is_signed_with(generated)) == (True, True)
 
-        await db.webhooks.update("t", "g", headers={"X-Api-Key": "new"})
-        await trio.sleep(60)
-        call = await call_of(db, net)
-        assert ("authorization" in call.headers, call.headers["x-api-key"]) == (False, "new")
-        assert (call.is_signed_with(SECRET), call.is_signed_with(generated)) == (False, True)
+    await db.webhooks.update("t", "g", headers={"X-Api-Key": "new"})
+    await trio.sleep(60)
+    call = await call_of(db, net)
+    assert ("authorization" in call.headers, call.headers["x-api-key"]) == (False, "new")
+    assert (call.is_signed_with(SECRET), call.is_signed_with(generated)) == (False, True)
 
 
-async def test_headers_do_not_follow_the_url_to_another_origin(clock):
-    async with hooked(clock) as (_, db, _):
-        await db.webhooks.create("t", "g", URL, headers=HEADERS)
-        with pytest.raises(InvalidArgument, match="--no-headers"):
-            await db.webhooks.update("t", "g", url="http://other.example/")
-        changed = await db.webhooks.update("t", "g", url="http://other.example/", headers={})
-        assert changed.header_names == ()
+async def test_headers_do_not_follow_the_url_to_another_origin(db):
+    await db.webhooks.create("t", "g", URL, headers=HEADERS)
+    with pytest.raises(InvalidArgument, match="--no-headers"):
+        await db.webhooks.update("t", "g", url="http://other.example/")
+    changed = await db.webhooks.update("t", "g", url="http://other.example/", headers={})
+    assert changed.header_names == ()
 
 
 @pytest.mark.parametrize(
@@ -88,15 +86,14 @@ async def test_bad_credentials_are_refused_at_each_entrance_and_not_quoted(clock
         assert await db.groups("t") == []
 
 
-async def test_the_http_api_takes_credentials(clock):
-    async with hooked(clock) as (node, db, net):
-        api, path = Api(node), "/topics/t/groups/g/webhook"
-        await api.post(path, url=URL, headers={"A": "1"})
-        await api.send("PATCH", path, json={"headers": HEADERS})
-        await api.post(f"{path}/rotate", secret=SECRET)
-        call = await call_of(db, net)
-        assert (call.headers["x-api-key"], call.is_signed_with(SECRET)) == ("private-key", True)
-        assert (await api.get(path))["header_names"] == ["authorization", "x-api-key"]
+async def test_the_http_api_takes_credentials(node, db, net):
+    api, path = Api(node), "/topics/t/groups/g/webhook"
+    await api.post(path, url=URL, headers={"A": "1"})
+    await api.send("PATCH", path, json={"headers": HEADERS})
+    await api.post(f"{path}/rotate", secret=SECRET)
+    call = await call_of(db, net)
+    assert (call.headers["x-api-key"], call.is_signed_with(SECRET)) == ("private-key", True)
+    assert (await api.get(path))["header_names"] == ["authorization", "x-api-key"]
 
 
 async def test_their_values_are_in_no_log_listing_or_backup(clock, caplog):

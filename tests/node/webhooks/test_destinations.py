@@ -103,54 +103,49 @@ async def test_a_refused_webhook_leaves_nothing_behind(clock, settings, url, tex
         assert (await db.groups("t"), net.dialled) == ([], [])
 
 
-async def test_an_update_is_checked_too(clock):
-    async with hooked(clock) as (_, db, _):
-        await db.webhooks.create("t", "g", URL)
-        with pytest.raises(InvalidArgument, match="--webhook-allow"):
-            await db.webhooks.update("t", "g", url="http://app.test/", concurrency=1)
-        assert (await db.webhooks.get("t", "g")).concurrency == 16
+async def test_an_update_is_checked_too(db):
+    await db.webhooks.create("t", "g", URL)
+    with pytest.raises(InvalidArgument, match="--webhook-allow"):
+        await db.webhooks.update("t", "g", url="http://app.test/", concurrency=1)
+    assert (await db.webhooks.get("t", "g")).concurrency == 16
 
 
-async def test_a_name_that_moves_to_a_private_address_is_not_dialled(clock):
-    async with hooked(clock) as (_, db, net):
-        await db.webhooks.create("t", "g", URL)
-        net.names["app.example"] = ["10.1.2.3"]
-        await publish(db, 1)
-        await trio.sleep(10)
-        assert net.dialled == []
-        assert "--webhook-allow-net 10.1.2.3/32" in (await problems(db))["webhook_down"]
+async def test_a_name_that_moves_to_a_private_address_is_not_dialled(db, net):
+    await db.webhooks.create("t", "g", URL)
+    net.names["app.example"] = ["10.1.2.3"]
+    await publish(db, 1)
+    await trio.sleep(10)
+    assert net.dialled == []
+    assert "--webhook-allow-net 10.1.2.3/32" in (await problems(db))["webhook_down"]
 
-        net.names["app.example"] = ["10.1.2.3", "192.0.2.7", ADDRESS]
-        await net.receiver.until(1)
-        assert net.dialled == ["192.0.2.7", ADDRESS]
+    net.names["app.example"] = ["10.1.2.3", "192.0.2.7", ADDRESS]
+    await net.receiver.until(1)
+    assert net.dialled == ["192.0.2.7", ADDRESS]
 
 
-async def test_a_redirect_is_not_followed(clock):
-    async with hooked(clock) as (_, db, net):
-        net.receiver.respond = lambda _: (307, {"location": "/elsewhere"})
-        await db.webhooks.create("t", "g", URL)
-        await publish(db, 1)
-        await trio.sleep(1)
-        assert [call.target for call in net.receiver.calls] == ["/due"]
-        assert "not followed" in (await db.webhooks.get("t", "g")).status.last_error
+async def test_a_redirect_is_not_followed(db, net):
+    net.receiver.respond = lambda _: (307, {"location": "/elsewhere"})
+    await db.webhooks.create("t", "g", URL)
+    await publish(db, 1)
+    await trio.sleep(1)
+    assert [call.target for call in net.receiver.calls] == ["/due"]
+    assert "not followed" in (await db.webhooks.get("t", "g")).status.last_error
 
 
 @pytest.mark.parametrize("origins", ["", "http://other.example"])
-async def test_a_webhook_stops_when_its_origin_is_no_longer_listed(clock, origins):
-    async with hooked(clock) as (node, db, net):
-        await db.webhooks.create("t", "g", URL)
-        node.settings["webhook_allow"] = ORIGINS.read(origins)
-        await node.restart()
-        await publish(db, 1)
-        await trio.sleep(5)
-        assert net.dialled == []
-        assert "--webhook-allow http://app.example" in (await problems(db))["webhook_stopped"]
+async def test_a_webhook_stops_when_its_origin_is_no_longer_listed(node, db, net, origins):
+    await db.webhooks.create("t", "g", URL)
+    node.settings["webhook_allow"] = ORIGINS.read(origins)
+    await node.restart()
+    await publish(db, 1)
+    await trio.sleep(5)
+    assert net.dialled == []
+    assert "--webhook-allow http://app.example" in (await problems(db))["webhook_stopped"]
 
 
-async def test_the_api_refuses_a_request_from_a_webhook(clock):
-    async with hooked(clock) as (node, db, net):
-        await db.webhooks.create("t", "g", URL)
-        await publish(db, 1)
-        await net.receiver.until(1)
-        agent = {"user-agent": net.receiver.calls[0].headers["user-agent"]}
-        assert (await Api(node).send("GET", "/topics", headers=agent)).status_code == 403
+async def test_the_api_refuses_a_request_from_a_webhook(node, db, net):
+    await db.webhooks.create("t", "g", URL)
+    await publish(db, 1)
+    await net.receiver.until(1)
+    agent = {"user-agent": net.receiver.calls[0].headers["user-agent"]}
+    assert (await Api(node).send("GET", "/topics", headers=agent)).status_code == 403

@@ -24,30 +24,29 @@ CHUNKED = b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n"
 UNFINISHED = "the body of HTTP 200 did not end (%s); its event was acked"
 
 
-async def test_an_event_is_posted_when_it_is_due_and_signed(clock):
-    async with hooked(clock) as (node, db, net):
-        issued = await db.webhooks.create("t", "g", URL + "?a=1")
-        other = await db.webhooks.create("t", "other", "http://other.example/")
-        due_ms = node.now_ms + 1234
-        await db.publish("t", json={"id": 7}, at=due_ms, message_id="order.7", key="k")
-        await net.receiver.until(1)
-        (call,) = net.receiver.calls
-        assert 0 <= call.at_ms - due_ms <= 2
-        assert (call.target, json.loads(call.body)) == ("/due?a=1", {"id": 7})
-        assert call.headers.items() >= {
-            ("host", "app.example"),
-            ("content-type", "application/json"),
-            ("chronos-topic", "t"),
-            ("chronos-group", "g"),
-            ("chronos-message-id", "order.7"),
-            ("chronos-key", "k"),
-            ("chronos-schedule-ts", str(due_ms)),
-            ("chronos-attempt", "1"),
-        }
-        assert "." not in call.headers["webhook-id"]
-        assert call.is_signed_with(issued.secret)
-        assert not call.is_signed_with(other.secret)
-        assert (await db.group("t", "g")).lag == 0
+async def test_an_event_is_posted_when_it_is_due_and_signed(node, db, net):
+    issued = await db.webhooks.create("t", "g", URL + "?a=1")
+    other = await db.webhooks.create("t", "other", "http://other.example/")
+    due_ms = node.now_ms + 1234
+    await db.publish("t", json={"id": 7}, at=due_ms, message_id="order.7", key="k")
+    await net.receiver.until(1)
+    (call,) = net.receiver.calls
+    assert 0 <= call.at_ms - due_ms <= 2
+    assert (call.target, json.loads(call.body)) == ("/due?a=1", {"id": 7})
+    assert call.headers.items() >= {
+        ("host", "app.example"),
+        ("content-type", "application/json"),
+        ("chronos-topic", "t"),
+        ("chronos-group", "g"),
+        ("chronos-message-id", "order.7"),
+        ("chronos-key", "k"),
+        ("chronos-schedule-ts", str(due_ms)),
+        ("chronos-attempt", "1"),
+    }
+    assert "." not in call.headers["webhook-id"]
+    assert call.is_signed_with(issued.secret)
+    assert not call.is_signed_with(other.secret)
+    assert (await db.group("t", "g")).lag == 0
 
 
 @pytest.mark.parametrize(
@@ -60,14 +59,13 @@ async def test_an_event_is_posted_when_it_is_due_and_signed(clock):
     ],
     ids=["empty", "text", "binary", "declared"],
 )
-async def test_any_payload_arrives_unchanged(clock, payload, meta, content_type):
-    async with hooked(clock) as (_, db, net):
-        issued = await db.webhooks.create("t", "g", URL)
-        await db.publish("t", payload, meta=meta)
-        await net.receiver.until(1)
-        (call,) = net.receiver.calls
-        assert (call.body, call.headers["content-type"]) == (payload, content_type)
-        assert call.is_signed_with(issued.secret)
+async def test_any_payload_arrives_unchanged(db, net, payload, meta, content_type):
+    issued = await db.webhooks.create("t", "g", URL)
+    await db.publish("t", payload, meta=meta)
+    await net.receiver.until(1)
+    (call,) = net.receiver.calls
+    assert (call.body, call.headers["content-type"]) == (payload, content_type)
+    assert call.is_signed_with(issued.secret)
 
 
 async def test_users_text_stays_inside_its_header(clock):
@@ -122,37 +120,34 @@ async def test_both_secrets_verify_during_a_rotation(clock):
         assert (await db.webhooks.get("t", "g")).overlap_until_ms is None
 
 
-async def test_the_number_of_overlapping_secrets_is_limited(clock):
-    async with hooked(clock) as (_, db, _):
-        await db.webhooks.create("t", "g", URL)
-        for _ in range(4):
-            await db.webhooks.rotate("t", "g")
-        with pytest.raises(Conflict, match="overlap of 0"):
-            await db.webhooks.rotate("t", "g")
+async def test_the_number_of_overlapping_secrets_is_limited(db):
+    await db.webhooks.create("t", "g", URL)
+    for _ in range(4):
+        await db.webhooks.rotate("t", "g")
+    with pytest.raises(Conflict, match="overlap of 0"):
+        await db.webhooks.rotate("t", "g")
 
 
-async def test_connections_are_reused_and_closed_when_idle(clock):
-    async with hooked(clock) as (_, db, net):
-        net.receiver.respond = after(0.1)
-        await publish(db, 40)
-        await db.webhooks.create("t", "g", URL, concurrency=4)
-        await net.receiver.until(40)
-        assert max(call.concurrent for call in net.receiver.calls) == net.receiver.connections == 4
-        await trio.sleep(100)
-        assert not net.receiver.streams
+async def test_connections_are_reused_and_closed_when_idle(db, net):
+    net.receiver.respond = after(0.1)
+    await publish(db, 40)
+    await db.webhooks.create("t", "g", URL, concurrency=4)
+    await net.receiver.until(40)
+    assert max(call.concurrent for call in net.receiver.calls) == net.receiver.connections == 4
+    await trio.sleep(100)
+    assert not net.receiver.streams
 
 
 @pytest.mark.parametrize("farewell", [b"", b"HTTP/1.1 408 Timeout\r\nconnection: close\r\n\r\n"])
-async def test_a_connection_that_was_closed_while_idle_is_no_failure(clock, farewell):
-    async with hooked(clock) as (_, db, net):
-        await db.webhooks.create("t", "g", URL)
-        await publish(db, 1)
-        await net.receiver.until(1)
-        await next(iter(net.receiver.streams)).send_all(farewell)
-        await net.receiver.disconnect()
-        await publish(db, 1, "later")
-        await net.receiver.until(2, within_s=0.2)
-        assert (await db.webhooks.get("t", "g")).status.failed == 0
+async def test_a_connection_that_was_closed_while_idle_is_no_failure(db, net, farewell):
+    await db.webhooks.create("t", "g", URL)
+    await publish(db, 1)
+    await net.receiver.until(1)
+    await next(iter(net.receiver.streams)).send_all(farewell)
+    await net.receiver.disconnect()
+    await publish(db, 1, "later")
+    await net.receiver.until(2, within_s=0.2)
+    assert (await db.webhooks.get("t", "g")).status.failed == 0
 
 
 @pytest.mark.parametrize(
@@ -254,35 +249,33 @@ async def test_a_tls_failure_names_its_cause_and_uses_no_attempt(clock, tmp_path
     ],
     ids=["doubled", "doubled later", "204 with a body"],
 )
-async def test_bytes_after_a_response_answer_no_other_request(clock, caplog, response, later):
-    async with hooked(clock) as (_, db, net):
-        net.receiver.respond = lambda _: response
-        await db.webhooks.create("t", "g", URL)
-        for name in "abc":
-            await publish(db, 1, name)
-            await trio.sleep(0.1)
-            for stream in list(net.receiver.streams):
-                await stream.send_all(later)
-        assert [call.id for call in net.receiver.calls] == ["a0", "b0", "c0"]
-        status = (await db.webhooks.get("t", "g")).status
-        assert (status.delivered, status.failed, net.receiver.connections) == (3, 0, 3)
-        assert caplog.text.count("bytes outside its responses") == 1
-
-
-async def test_a_streamed_2xx_is_read_to_its_end_before_the_ack(clock):
-    async with hooked(clock) as (_, db, net):
-        net.receiver.respond = lambda _: CHUNKED
-        await db.webhooks.create("t", "g", URL)
-        await publish(db, 1)
-        for _ in range(25):
-            await trio.sleep(1)
-            [stream] = net.receiver.streams
-            await stream.send_all(b"2710\r\n" + bytes(10_000) + b"\r\n")
-        assert (await db.group("t", "g")).lag == 1
-        await stream.send_all(b"0\r\n\r\n")
+async def test_bytes_after_a_response_answer_no_other_request(db, net, caplog, response, later):
+    net.receiver.respond = lambda _: response
+    await db.webhooks.create("t", "g", URL)
+    for name in "abc":
+        await publish(db, 1, name)
         await trio.sleep(0.1)
-        status = (await db.webhooks.get("t", "g")).status
-        assert ((await db.group("t", "g")).lag, status.last_error) == (0, "")
+        for stream in list(net.receiver.streams):
+            await stream.send_all(later)
+    assert [call.id for call in net.receiver.calls] == ["a0", "b0", "c0"]
+    status = (await db.webhooks.get("t", "g")).status
+    assert (status.delivered, status.failed, net.receiver.connections) == (3, 0, 3)
+    assert caplog.text.count("bytes outside its responses") == 1
+
+
+async def test_a_streamed_2xx_is_read_to_its_end_before_the_ack(db, net):
+    net.receiver.respond = lambda _: CHUNKED
+    await db.webhooks.create("t", "g", URL)
+    await publish(db, 1)
+    for _ in range(25):
+        await trio.sleep(1)
+        [stream] = net.receiver.streams
+        await stream.send_all(b"2710\r\n" + bytes(10_000) + b"\r\n")
+    assert (await db.group("t", "g")).lag == 1
+    await stream.send_all(b"0\r\n\r\n")
+    await trio.sleep(0.1)
+    status = (await db.webhooks.get("t", "g")).status
+    assert ((await db.group("t", "g")).lag, status.last_error) == (0, "")
 
 
 async def test_an_endless_body_has_a_limit(clock, monkeypatch):

@@ -17,7 +17,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument
 from tests.node.api.test_authorization import BATCH, REQUESTS, SPEC, SUBSCRIPTION
 from tests.support.in_process import topic_broker
-from tests.support.secured import ADMIN_TOKEN, check_matrix, secured_broker, secured_cluster
+from tests.support.secured import ADMIN_TOKEN, check_matrix, secured_cluster
 
 JOIN = Join(Caller(), "consumer", {"range": b""}, frozenset("t"), 60, 60, confirms_id=True)
 REPLAY = m.Replay(0, 1, "t", 0, "offset", None, None, None, False, None, 99)
@@ -97,28 +97,27 @@ async def test_every_operation_has_a_row(autojump_clock):
     assert OPERATIONS.keys() - reached == CALLS.keys()
 
 
-async def test_native_requests(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, admin):
-        setup = await node.node.service.login(Credentials(ADMIN_TOKEN))
+async def test_native_requests(node, admin):
+    setup = await node.node.service.login(Credentials(ADMIN_TOKEN))
 
-        async def is_allowed(request, token):
-            if "s" not in node.node.mode.metadata.view.schedules:  # An earlier row deleted it.
-                await setup.create_topic("idle", 1, {})
-                await setup.put_schedule("s", spec=SPEC, paused=True)
-            client = node.client()
-            await client.connect(token)
-            if getattr(request, "subscription", None) == SUBSCRIPTION:
-                with suppress(AuthError):
-                    await client.call(m.Subscribe, SUBSCRIPTION, "t", "g", "shared", "earliest", 1)
-            try:
-                await client.call(type(request), *astuple(request)[1:])
-            except ChronosError as error:
-                return not (isinstance(error, AuthError) or "no subscription" in error.message)
-            finally:
-                await client.close()
-            return True
+    async def is_allowed(request, token):
+        if "s" not in node.node.mode.metadata.view.schedules:  # An earlier row deleted it.
+            await setup.create_topic("idle", 1, {})
+            await setup.put_schedule("s", spec=SPEC, paused=True)
+        client = node.client()
+        await client.connect(token)
+        if getattr(request, "subscription", None) == SUBSCRIPTION:
+            with suppress(AuthError):
+                await client.call(m.Subscribe, SUBSCRIPTION, "t", "g", "shared", "earliest", 1)
+        try:
+            await client.call(type(request), *astuple(request)[1:])
+        except ChronosError as error:
+            return not (isinstance(error, AuthError) or "no subscription" in error.message)
+        finally:
+            await client.close()
+        return True
 
-        await check_matrix(admin, REQUESTS, is_allowed)
+    await check_matrix(admin, REQUESTS, is_allowed)
 
 
 async def test_session_calls_on_a_node_that_forwards(autojump_clock, monkeypatch):
@@ -148,7 +147,6 @@ async def test_session_calls_on_a_node_that_forwards(autojump_clock, monkeypatch
         await check_matrix(admin, [(name, row[0]) for name, row in CALLS.items()], is_allowed)
 
 
-async def test_a_session_without_a_login_is_denied(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, _):
-        with pytest.raises(AuthError, match="requires authentication"):
-            await node.node.service.session(ANONYMOUS).list_topics()
+async def test_a_session_without_a_login_is_denied(node):
+    with pytest.raises(AuthError, match="requires authentication"):
+        await node.node.service.session(ANONYMOUS).list_topics()

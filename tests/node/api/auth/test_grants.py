@@ -35,17 +35,16 @@ def test_names_and_prefixes(held, wanted, covers):
     assert Grant.parse(held).covers(Grant.parse(wanted).permission()) is covers
 
 
-async def test_a_user_sees_only_its_topics(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, admin):
-        await admin.create_topic("secret")
-        await admin.publish("secret", b"x")
-        async with node.library(token=await token_of(admin, "u", "publish:t")) as db:
-            await db.publish("t", b"x")
-            assert [t.name for t in await db.topics()] == ["t"]
-            assert [t.name for t in (await db.stats()).topics] == ["t"]
-            for name in ("secret", "absent"):
-                with pytest.raises(AuthError, match=f"'u' needs .*{name}"):
-                    await db.publish(name, b"x")
+async def test_a_user_sees_only_its_topics(node, admin):
+    await admin.create_topic("secret")
+    await admin.publish("secret", b"x")
+    async with node.library(token=await token_of(admin, "u", "publish:t")) as db:
+        await db.publish("t", b"x")
+        assert [t.name for t in await db.topics()] == ["t"]
+        assert [t.name for t in (await db.stats()).topics] == ["t"]
+        for name in ("secret", "absent"):
+            with pytest.raises(AuthError, match=f"'u' needs .*{name}"):
+                await db.publish(name, b"x")
 
 
 async def test_dead_letters_need_their_own_grants(autojump_clock):
@@ -66,26 +65,24 @@ async def test_dead_letters_need_their_own_grants(autojump_clock):
             assert [letter async for letter in db.dlq.list("t")] == []
 
 
-async def test_a_schedule_of_another_topic_cannot_be_read_or_replaced(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, admin):
-        await admin.create_topic("secret")
-        await admin.schedules.put("t", topic="secret", payload=b"x", every=60)
-        token = await token_of(admin, "u", "administer:t", "publish:t", "read:t")
-        async with node.library(token=token) as db:
-            await db.schedules.put("own", topic="t", payload=b"x", every=60)
-            assert [s.name async for s in db.schedules.list()] == ["own"]
-            with pytest.raises(AuthError):
-                await db.schedules.get("t")
-            with pytest.raises(AuthError):
-                await db.schedules.put("t", topic="t", payload=b"x", every=60)
-            with pytest.raises(NotFound):
-                await db.schedules.delete("absent")
+async def test_a_schedule_of_another_topic_cannot_be_read_or_replaced(node, admin):
+    await admin.create_topic("secret")
+    await admin.schedules.put("t", topic="secret", payload=b"x", every=60)
+    token = await token_of(admin, "u", "administer:t", "publish:t", "read:t")
+    async with node.library(token=token) as db:
+        await db.schedules.put("own", topic="t", payload=b"x", every=60)
+        assert [s.name async for s in db.schedules.list()] == ["own"]
+        with pytest.raises(AuthError):
+            await db.schedules.get("t")
+        with pytest.raises(AuthError):
+            await db.schedules.put("t", topic="t", payload=b"x", every=60)
+        with pytest.raises(NotFound):
+            await db.schedules.delete("absent")
 
 
-async def test_a_consumer_cannot_discard_dead_letters_through_the_redrive_group(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, admin):
-        await admin.create_topic("t.dlq")
-        async with node.library(token=await token_of(admin, "ann", "consume:t*")) as db:
-            with pytest.raises(AuthError, match=r"consume:t\.dlq/chronos\.redrive"):
-                async with db.consume("t.dlq", group="chronos.redrive", mode="shared"):
-                    pass
+async def test_a_consumer_cannot_discard_dead_letters_through_the_redrive_group(node, admin):
+    await admin.create_topic("t.dlq")
+    async with node.library(token=await token_of(admin, "ann", "consume:t*")) as db:
+        with pytest.raises(AuthError, match=r"consume:t\.dlq/chronos\.redrive"):
+            async with db.consume("t.dlq", group="chronos.redrive", mode="shared"):
+                pass

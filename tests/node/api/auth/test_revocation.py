@@ -55,16 +55,15 @@ async def test_an_open_stream_ends(autojump_clock, start, revoked, stream):
             assert trio.current_time() >= started_s + 3
 
 
-async def test_a_revoked_grant_leaves_unrelated_subscriptions_open(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, admin):
-        token = await token_of(admin, "u", "publish:t", "consume:t")
-        async with node.library(token=token) as db, db.consume("t", group="g") as events:
+async def test_a_revoked_grant_leaves_unrelated_subscriptions_open(node, admin):
+    token = await token_of(admin, "u", "publish:t", "consume:t")
+    async with node.library(token=token) as db, db.consume("t", group="g") as events:
+        await db.publish("t", b"x")
+        event = await anext(events)
+        await admin.auth.revoke("u", "publish:t")
+        with pytest.raises(AuthError, match="publish:t"):
             await db.publish("t", b"x")
-            event = await anext(events)
-            await admin.auth.revoke("u", "publish:t")
-            with pytest.raises(AuthError, match="publish:t"):
-                await db.publish("t", b"x")
-            await event.extend(5)
+        await event.extend(5)
 
 
 async def test_a_stream_ends_even_if_its_check_was_not_cached(autojump_clock, monkeypatch):
@@ -78,12 +77,11 @@ async def test_a_stream_ends_even_if_its_check_was_not_cached(autojump_clock, mo
             assert "revoked" in await client.closed()
 
 
-async def test_the_checks_of_large_transactions_are_not_cached(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, admin):
-        session = await node.node.service.login(Credentials(await token_of(admin, "u", "read:*")))
-        needs = tuple(Grant.parse(f"read:t{n}").permission() for n in range(500))
-        session.policy.authorize(session.principal, "transact", needs)
-        assert session.policy._allowed == set()
+async def test_the_checks_of_large_transactions_are_not_cached(node, admin):
+    session = await node.node.service.login(Credentials(await token_of(admin, "u", "read:*")))
+    needs = tuple(Grant.parse(f"read:t{n}").permission() for n in range(500))
+    session.policy.authorize(session.principal, "transact", needs)
+    assert session.policy._allowed == set()
 
 
 @pytest.mark.parametrize("start", [secured_broker, secured_cluster])

@@ -97,17 +97,14 @@ async def test_resuming_needs_permission_to_publish(autojump_clock, start):
             assert not (await db.schedules.resume("s")).paused
 
 
-async def test_a_revoked_schedule_publishes_nothing_while_it_cannot_be_paused(autojump_clock):
-    async with secured_broker(autojump_clock) as (node, admin):
-        async with node.library(
-            token=await token_of(admin, "u", "administer:t", "publish:t")
-        ) as db:
-            await db.schedules.put("s", topic="t", payload=b"x", every=10)
-        schedules = node.node.service._backend.schedules
-        with patch.object(schedules, "pause", side_effect=Overloaded("the disk is full")):
-            await admin.auth.delete_user("u")
-            revoked_ms = node.now_ms
-            await trio.sleep(60)
-        await trio.sleep(5)
-        assert (await admin.schedules.get("s")).paused
-        assert [e async for e in admin.replay("t") if e.schedule_ts > revoked_ms + 5000] == []
+async def test_a_revoked_schedule_publishes_nothing_while_it_cannot_be_paused(node, admin):
+    async with node.library(token=await token_of(admin, "u", "administer:t", "publish:t")) as db:
+        await db.schedules.put("s", topic="t", payload=b"x", every=10)
+    schedules = node.node.service._backend.schedules
+    with patch.object(schedules, "pause", side_effect=Overloaded("the disk is full")):
+        await admin.auth.delete_user("u")
+        revoked_ms = node.now_ms
+        await trio.sleep(60)
+    await trio.sleep(5)
+    assert (await admin.schedules.get("s")).paused
+    assert [e async for e in admin.replay("t") if e.schedule_ts > revoked_ms + 5000] == []

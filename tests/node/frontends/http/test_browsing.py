@@ -44,14 +44,13 @@ async def test_large_events_and_letters_are_listed_newest_first(autojump_clock, 
         assert [letter["failure"]["message_id"] for letter in letters] == list("654210")
 
 
-async def test_pending_events_are_found_by_any_part_of_their_content(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 50, after=60)
-        for n, part in enumerate([{"key": "ann"}, {"meta": {"to": "Ann"}}, {"payload": "joanna"}]):
-            await api.post("/topics/t/events", id=f"x{n}", after=61 + n, **{"payload": ""} | part)
-        found = await api.pages("/topics/t/events", contains="ANN", limit=2)
-        assert ids(found) == ["x0", "x1", "x2"]
-        assert ids(await api.pages("/topics/t/events", contains="e49")) == ["e49"]
+async def test_pending_events_are_found_by_any_part_of_their_content(api):
+    await publish(api, 50, after=60)
+    for n, part in enumerate([{"key": "ann"}, {"meta": {"to": "Ann"}}, {"payload": "joanna"}]):
+        await api.post("/topics/t/events", id=f"x{n}", after=61 + n, **{"payload": ""} | part)
+    found = await api.pages("/topics/t/events", contains="ANN", limit=2)
+    assert ids(found) == ["x0", "x1", "x2"]
+    assert ids(await api.pages("/topics/t/events", contains="e49")) == ["e49"]
 
 
 @everywhere
@@ -72,20 +71,17 @@ async def test_letters_with_one_cause_are_counted_and_retried_together(autojump_
         assert [one["cause"] for one in await api.pages(LETTERS, "dead_letters")] == ["KeyError"]
 
 
-async def test_a_schedule_names_the_event_of_its_last_run(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        first = await api.put("/schedules/s", topic="t", payload="", every="1m")
-        assert first["last_ts"] is None
-        for wait_s, runs in ((61, 0), (58, 0), (2, 1)):  # The second is already published.
-            await trio.sleep(wait_s)
-            schedule = await api.get("/schedules/s")
-            assert schedule["last_ts"] == first["next_runs"][runs]
-        assert (await api.get("/topics/t/event", message_id=schedule["last_id"]))[
-            "state"
-        ] == "fired"
-        assert (await api.post("/schedules/s/pause"))["last_ts"] == schedule["last_ts"]
-        await trio.sleep(200)
-        assert (await api.post("/schedules/s/resume"))["last_ts"] is None
+async def test_a_schedule_names_the_event_of_its_last_run(api):
+    first = await api.put("/schedules/s", topic="t", payload="", every="1m")
+    assert first["last_ts"] is None
+    for wait_s, runs in ((61, 0), (58, 0), (2, 1)):  # The second is already published.
+        await trio.sleep(wait_s)
+        schedule = await api.get("/schedules/s")
+        assert schedule["last_ts"] == first["next_runs"][runs]
+    assert (await api.get("/topics/t/event", message_id=schedule["last_id"]))["state"] == "fired"
+    assert (await api.post("/schedules/s/pause"))["last_ts"] == schedule["last_ts"]
+    await trio.sleep(200)
+    assert (await api.post("/schedules/s/resume"))["last_ts"] is None
 
 
 @everywhere

@@ -81,27 +81,25 @@ async def test_a_released_event_returns_without_a_failure(autojump_clock, start,
 
 
 @pytest.mark.parametrize("mode", ["shared", "keyed", "fair"])
-async def test_released_events_keep_their_order(autojump_clock, mode):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 5, key="k")
-        await settle(api, "release", (await pull(api, mode=mode, limit=3))[::-1])
-        received = []
-        while events := await pull(api):
-            received += events
-            await settle(api, "ack", events)
-        assert ids(received) == [f"e{n}" for n in range(5)]
+async def test_released_events_keep_their_order(api, mode):
+    await publish(api, 5, key="k")
+    await settle(api, "release", (await pull(api, mode=mode, limit=3))[::-1])
+    received = []
+    while events := await pull(api):
+        received += events
+        await settle(api, "ack", events)
+    assert ids(received) == [f"e{n}" for n in range(5)]
 
 
 @pytest.mark.parametrize(
     ("verb", "more"), [("release", {}), ("nack", {}), ("extend", {"lease": 9})]
 )
-async def test_a_worker_cannot_change_a_lease_that_another_now_has(autojump_clock, verb, more):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 1)
-        await settle(api, "release", first := await pull(api, worker=ANN), worker=ANN)
-        assert await pull(api, worker=BOB) == first
-        await settle(api, verb, first, 409, worker=ANN, **more)
-        await settle(api, verb, first, worker=BOB, **more)
+async def test_a_worker_cannot_change_a_lease_that_another_now_has(api, verb, more):
+    await publish(api, 1)
+    await settle(api, "release", first := await pull(api, worker=ANN), worker=ANN)
+    assert await pull(api, worker=BOB) == first
+    await settle(api, verb, first, 409, worker=ANN, **more)
+    await settle(api, verb, first, worker=BOB, **more)
 
 
 @everywhere
@@ -117,13 +115,12 @@ async def test_a_story_names_the_worker_of_each_attempt(autojump_clock, start):
         assert [one["worker"]["host"] for one in story["failures"]] == ["ann", "bob", ""]
 
 
-async def test_a_running_event_keeps_its_worker_while_many_others_finish(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 2001, key="k")
-        await pull(api, worker=ANN)
-        while events := await pull(api, worker=BOB, limit=1000):
-            await settle(api, "ack", events)
-        assert (await outcome(api))["worker"]["host"] == "ann"
+async def test_a_running_event_keeps_its_worker_while_many_others_finish(api):
+    await publish(api, 2001, key="k")
+    await pull(api, worker=ANN)
+    while events := await pull(api, worker=BOB, limit=1000):
+        await settle(api, "ack", events)
+    assert (await outcome(api))["worker"]["host"] == "ann"
 
 
 async def test_a_late_ack_does_not_free_a_key_that_another_worker_handles(autojump_clock):
@@ -137,17 +134,16 @@ async def test_a_late_ack_does_not_free_a_key_that_another_worker_handles(autoju
         assert ids(await pull(api)) == ["e1"]
 
 
-async def test_a_receipt_is_void_in_another_group_and_after_a_reset(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 1)
-        old = await pull(api)
-        await settle(api, "ack", (await api.post(G + "2/pull"))["events"], 400)
-        await trio.sleep(0.01)
-        await api.post(G + "/reset", to="earliest", force=True)
-        assert ids(await pull(api)) == ["e0"]
-        for verb in ("ack", "nack"):
-            await settle(api, verb, old, 409)
-        assert await lag(api) == 1
+async def test_a_receipt_is_void_in_another_group_and_after_a_reset(api):
+    await publish(api, 1)
+    old = await pull(api)
+    await settle(api, "ack", (await api.post(G + "2/pull"))["events"], 400)
+    await trio.sleep(0.01)
+    await api.post(G + "/reset", to="earliest", force=True)
+    assert ids(await pull(api)) == ["e0"]
+    for verb in ("ack", "nack"):
+        await settle(api, verb, old, 409)
+    assert await lag(api) == 1
 
 
 @everywhere
@@ -190,26 +186,24 @@ async def test_a_long_poll_outlasts_a_failover(autojump_clock):
         assert ids((await api.post("/topics/u/groups/g/pull", wait=30))["events"]) == ["a"]
 
 
-async def test_a_restart_keeps_acks_and_redelivers_the_rest(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, node):
-        await publish(api, 9)
-        events = await pull(api, limit=9)
-        await settle(api, "ack", events[:3])
-        await node.crash()
-        await node.start()
-        await settle(api, "ack", events[3:6])
-        assert sorted(ids(await pull(api, limit=9, wait=6))) == sorted(ids(events[6:]))
+async def test_a_restart_keeps_acks_and_redelivers_the_rest(api, node):
+    await publish(api, 9)
+    events = await pull(api, limit=9)
+    await settle(api, "ack", events[:3])
+    await node.crash()
+    await node.start()
+    await settle(api, "ack", events[3:6])
+    assert sorted(ids(await pull(api, limit=9, wait=6))) == sorted(ids(events[6:]))
 
 
-async def test_python_consumers_share_a_group_unless_it_is_ordered(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, node), node.library() as db:
-        await publish(api, 1)
-        held = await pull(api)
-        await api.post(G + "/pull", 409, mode="keyed")
-        async with db.consume("t", group="g", mode="shared") as events, db.consume("t", group="g2"):
-            await settle(api, "nack", held, delay=0)
-            assert (await events.receive(timeout=1)).attempt == 2
-            assert "'ordered'" in (await api.post(G + "2/pull", 409))["detail"]
+async def test_python_consumers_share_a_group_unless_it_is_ordered(api, db):
+    await publish(api, 1)
+    held = await pull(api)
+    await api.post(G + "/pull", 409, mode="keyed")
+    async with db.consume("t", group="g", mode="shared") as events, db.consume("t", group="g2"):
+        await settle(api, "nack", held, delay=0)
+        assert (await events.receive(timeout=1)).attempt == 2
+        assert "'ordered'" in (await api.post(G + "2/pull", 409))["detail"]
 
 
 @everywhere
@@ -232,23 +226,21 @@ async def test_dead_letters_are_listed_retried_and_purged(autojump_clock, start)
         assert left["failure"]["message_id"] == events[8]["message_id"]
 
 
-async def test_a_continued_retry_leaves_letters_that_failed_again(autojump_clock, monkeypatch):
-    async with standalone_api(autojump_clock) as (api, _):
+async def test_a_continued_retry_leaves_letters_that_failed_again(api, monkeypatch):
+    async def fail_all():
+        await settle(api, "nack", await pull(api, limit=1000), dead_letter=True)
+        await trio.sleep(1)
 
-        async def fail_all():
-            await settle(api, "nack", await pull(api, limit=1000), dead_letter=True)
-            await trio.sleep(1)
-
-        await publish(api, 300, key="k")
+    await publish(api, 300, key="k")
+    await fail_all()
+    monkeypatch.setattr(call, "_WORK_S", 0)
+    retried, cursor = 0, ""
+    while cursor is not None and retried <= 300:
+        done = await api.post(LETTERS + "/retry", all=True, cursor=cursor)
+        retried, cursor = retried + done["count"], done["next"]
         await fail_all()
-        monkeypatch.setattr(call, "_WORK_S", 0)
-        retried, cursor = 0, ""
-        while cursor is not None and retried <= 300:
-            done = await api.post(LETTERS + "/retry", all=True, cursor=cursor)
-            retried, cursor = retried + done["count"], done["next"]
-            await fail_all()
-        assert retried == 300
-        await api.post(LETTERS + "/retry", 400, all=True, cursor="1.")
+    assert retried == 300
+    await api.post(LETTERS + "/retry", 400, all=True, cursor="1.")
 
 
 @pytest.mark.parametrize("dead_letter", [False, True])

@@ -47,24 +47,22 @@ async def test_a_new_topic_is_usable_through_every_node_at_once(autojump_clock):
             await api.get(f"/topics/{name}/{name}")
 
 
-async def test_content_is_the_same_for_the_python_client(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, node), node.library() as db:
-        meta = {"s": "é", "n": 1, "f": 0.5, "t": True, "none": None, "b": {"base64": "/w=="}}
-        fields = {"message_id": "a", "key_base64": "/g==", "payload_base64": "/wA=", "meta": meta}
-        await api.post(EVENTS, **fields)
-        assert fields.items() <= (await api.get(EVENTS + "/a")).items()
-        again = db.publish("t", b"\xff\0", message_id="a", key=b"\xfe", meta=meta | {"b": b"\xff"})
-        assert (await again).duplicate
-        for n, value in enumerate((None, 0, {"big": [10**30]})):
-            await api.post(EVENTS, message_id=str(n), json=value)
-            assert (await db.get("t", str(n))).json() == value
+async def test_content_is_the_same_for_the_python_client(api, db):
+    meta = {"s": "é", "n": 1, "f": 0.5, "t": True, "none": None, "b": {"base64": "/w=="}}
+    fields = {"message_id": "a", "key_base64": "/g==", "payload_base64": "/wA=", "meta": meta}
+    await api.post(EVENTS, **fields)
+    assert fields.items() <= (await api.get(EVENTS + "/a")).items()
+    again = db.publish("t", b"\xff\0", message_id="a", key=b"\xfe", meta=meta | {"b": b"\xff"})
+    assert (await again).duplicate
+    for n, value in enumerate((None, 0, {"big": [10**30]})):
+        await api.post(EVENTS, message_id=str(n), json=value)
+        assert (await db.get("t", str(n))).json() == value
 
 
-async def test_a_cut_payload_stays_text(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 1, payload="ééé")
-        found = await api.get(EVENTS + "/e0", max_payload=3)
-        assert (found["payload"], found["payload_bytes"]) == ("é", 6)
+async def test_a_cut_payload_stays_text(api):
+    await publish(api, 1, payload="ééé")
+    found = await api.get(EVENTS + "/e0", max_payload=3)
+    assert (found["payload"], found["payload_bytes"]) == ("é", 6)
 
 
 async def test_any_id_can_be_addressed(autojump_clock):
@@ -74,25 +72,23 @@ async def test_any_id_can_be_addressed(autojump_clock):
         assert ids([await api.get(f"{EVENTS}/{quote(name, '')}") for name in names]) == names
 
 
-async def test_a_key_is_found_in_any_partition_and_spares_other_keys(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, node):
-        session, routed = node.node.service.session(ANONYMOUS), partition_for(b"k", b"", 3)
-        for partition, key in ((routed, b"other"), ((routed + 1) % 3, b"k")):
-            await session.publish("t", partition, encode_batch([Row(b"a", LATER, key, b"", key)]))
-        assert (await api.get(EVENTS + "/a", key="k"))["payload"] == "k"
-        assert await api.get("/topics/t/count", key="k") == {"count": 1}
-        await api.delete(EVENTS + "/a", key="k")
-        assert [event["key"] for event in await api.pages(EVENTS)] == ["other"]
+async def test_a_key_is_found_in_any_partition_and_spares_other_keys(api, node):
+    session, routed = node.node.service.session(ANONYMOUS), partition_for(b"k", b"", 3)
+    for partition, key in ((routed, b"other"), ((routed + 1) % 3, b"k")):
+        await session.publish("t", partition, encode_batch([Row(b"a", LATER, key, b"", key)]))
+    assert (await api.get(EVENTS + "/a", key="k"))["payload"] == "k"
+    assert await api.get("/topics/t/count", key="k") == {"count": 1}
+    await api.delete(EVENTS + "/a", key="k")
+    assert [event["key"] for event in await api.pages(EVENTS)] == ["other"]
 
 
-async def test_a_failed_batch_names_the_stored_events(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 1, payload="taken")
-        events = [{"message_id": f"e{n}", "payload": "", "at": LATER} for n in range(12)]
-        details = (await api.post("/topics/t/batch", 409, events=events))["details"]
-        assert (stored := details["stored"])
-        assert ids(details["results"]) == [f"e{n}" for n in stored]
-        assert {f"e{n}" for n in stored} == set(ids(await api.pages(EVENTS)))
+async def test_a_failed_batch_names_the_stored_events(api):
+    await publish(api, 1, payload="taken")
+    events = [{"message_id": f"e{n}", "payload": "", "at": LATER} for n in range(12)]
+    details = (await api.post("/topics/t/batch", 409, events=events))["details"]
+    assert (stored := details["stored"])
+    assert ids(details["results"]) == [f"e{n}" for n in stored]
+    assert {f"e{n}" for n in stored} == set(ids(await api.pages(EVENTS)))
 
 
 @everywhere
@@ -109,18 +105,17 @@ async def test_pages_list_each_event_once_in_due_order(autojump_clock, start):
         assert await api.get("/topics/t/count", **where) == {"count": 5}
 
 
-async def test_a_request_that_runs_out_of_time_can_be_continued(autojump_clock, monkeypatch):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 150, at=LATER, key="k")
-        monkeypatch.setattr(call, "_WORK_S", 0)
-        assert 0 < len((await api.get(EVENTS))["events"]) < 100
-        assert ids(await api.pages(EVENTS)) == [f"e{n}" for n in range(150)]
-        for verb, options in (("reschedule", {"at": LATER - 1}), ("cancel", {"dry_run": True})):
-            counts, done = [], {"next": "", "more": True}
-            while done["more"]:
-                done = await api.post(f"/topics/t/{verb}", all=True, cursor=done["next"], **options)
-                counts.append(done["count"])
-            assert (sum(counts), len(counts) > 1) == (150, True)
+async def test_a_request_that_runs_out_of_time_can_be_continued(api, monkeypatch):
+    await publish(api, 150, at=LATER, key="k")
+    monkeypatch.setattr(call, "_WORK_S", 0)
+    assert 0 < len((await api.get(EVENTS))["events"]) < 100
+    assert ids(await api.pages(EVENTS)) == [f"e{n}" for n in range(150)]
+    for verb, options in (("reschedule", {"at": LATER - 1}), ("cancel", {"dry_run": True})):
+        counts, done = [], {"next": "", "more": True}
+        while done["more"]:
+            done = await api.post(f"/topics/t/{verb}", all=True, cursor=done["next"], **options)
+            counts.append(done["count"])
+        assert (sum(counts), len(counts) > 1) == (150, True)
 
 
 @everywhere
@@ -155,12 +150,11 @@ async def test_a_replay_matches_the_python_client(autojump_clock, start):
             assert [(e["message_id"], e["state"]) for e in found] == expected != []
 
 
-async def test_a_replay_omits_events_published_after_its_first_page(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        await publish(api, 20)
-        first = await api.get("/topics/t/replay", limit=1)
-        await publish(api, 40)
-        assert len((await api.get("/topics/t/replay", cursor=first["next"]))["events"]) == 19
+async def test_a_replay_omits_events_published_after_its_first_page(api):
+    await publish(api, 20)
+    first = await api.get("/topics/t/replay", limit=1)
+    await publish(api, 40)
+    assert len((await api.get("/topics/t/replay", cursor=first["next"]))["events"]) == 19
 
 
 @pytest.mark.soak
@@ -191,25 +185,21 @@ async def test_any_id_can_be_addressed_in_the_query(autojump_clock):
             assert sorted(ids(await api.pages("/topics/t/events"))) == sorted(names[n + 1 :])
 
 
-async def test_ids_and_keys_are_read_as_in_an_event_file(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        for number in (0, 1234567890123456789012):
-            event = {"payload": "", "at": 2**41}
-            stored = await api.post("/topics/t/events", id=number, key=number, **event)
-            again = await api.post(
-                "/topics/t/events", message_id=f"{number}", key=f"{number}", **event
-            )
-            assert (stored["message_id"], again["duplicate"]) == (str(number), True)
-            assert await api.get("/topics/t/count", key=f"00{number}") == {"count": 0}
-            assert (await api.post("/topics/t/cancel", key=number))["count"] == 1
+async def test_ids_and_keys_are_read_as_in_an_event_file(api):
+    for number in (0, 1234567890123456789012):
+        event = {"payload": "", "at": 2**41}
+        stored = await api.post("/topics/t/events", id=number, key=number, **event)
+        again = await api.post("/topics/t/events", message_id=f"{number}", key=f"{number}", **event)
+        assert (stored["message_id"], again["duplicate"]) == (str(number), True)
+        assert await api.get("/topics/t/count", key=f"00{number}") == {"count": 0}
+        assert (await api.post("/topics/t/cancel", key=number))["count"] == 1
 
 
-async def test_the_answer_to_a_publish_has_the_due_time(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        for name, time in enumerate(({"at": LATER}, {"after": 600}, {"at": None})):
-            answer = await api.post(EVENTS, id=name, payload="", **time)
-            assert answer["schedule_ts"] == (await api.get(f"{EVENTS}/{name}"))["schedule_ts"]
-        assert (await api.post(EVENTS, id=1, payload="", after=600))["schedule_ts"] is None
+async def test_the_answer_to_a_publish_has_the_due_time(api):
+    for name, time in enumerate(({"at": LATER}, {"after": 600}, {"at": None})):
+        answer = await api.post(EVENTS, id=name, payload="", **time)
+        assert answer["schedule_ts"] == (await api.get(f"{EVENTS}/{name}"))["schedule_ts"]
+    assert (await api.post(EVENTS, id=1, payload="", after=600))["schedule_ts"] is None
 
 
 async def test_a_listing_can_be_imported(autojump_clock):

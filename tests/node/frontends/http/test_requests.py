@@ -62,17 +62,16 @@ MISTAKES = [
 ]
 
 
-async def test_a_mistake_is_explained_and_stores_nothing(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        for line, body, status, advice in MISTAKES:
-            method, path = line.split()
-            response = await api.send(method, "/topics/t" + path, content=body, headers=JSON)
-            assert response.status_code == response.json()["status"] == status, response.text
-            assert response.headers["content-type"] == "application/problem+json"
-            assert advice in response.json()["detail"]
-        form = await api.send("POST", EVENTS, data={"payload": ""})
-        assert form.status_code == 415
-        assert await api.pages("/topics/t/replay") == []
+async def test_a_mistake_is_explained_and_stores_nothing(api):
+    for line, body, status, advice in MISTAKES:
+        method, path = line.split()
+        response = await api.send(method, "/topics/t" + path, content=body, headers=JSON)
+        assert response.status_code == response.json()["status"] == status, response.text
+        assert response.headers["content-type"] == "application/problem+json"
+        assert advice in response.json()["detail"]
+    form = await api.send("POST", EVENTS, data={"payload": ""})
+    assert form.status_code == 415
+    assert await api.pages("/topics/t/replay") == []
 
 
 async def test_a_stalled_body_times_out_and_frees_its_memory(autojump_clock, monkeypatch):
@@ -150,18 +149,17 @@ async def test_a_node_of_the_previous_release_is_sent_no_new_request(autojump_cl
     await nodes.stop()
 
 
-async def test_advice_is_given_in_the_terms_of_http(autojump_clock):
-    async with standalone_api(autojump_clock) as (api, _):
-        await api.post(EVENTS, id="a", payload="", after=60, expires_after=60)
-        schedule = partial(api.put, "/schedules/s", 400, topic="t", payload="")
-        for problem, ending in (
-            (
-                await api.post(EVENTS, 409, id="a", payload="x"),
-                "?replace=true to replace the event",
-            ),
-            (await api.patch(f"{EVENTS}/a", 400, after="1d"), "again with ?replace=true"),
-            (await api.post(EVENTS, 400, payload="", expires_after=1912345678), "use expires_at"),
-            (await schedule(cron="@every 5m"), "an interval as every"),
-            (await schedule(cron="TZ=UTC * * * * *"), "as tz, not in the cron expression"),
-        ):
-            assert problem["detail"].endswith(ending)
+async def test_advice_is_given_in_the_terms_of_http(api):
+    await api.post(EVENTS, id="a", payload="", after=60, expires_after=60)
+    schedule = partial(api.put, "/schedules/s", 400, topic="t", payload="")
+    for problem, ending in (
+        (
+            await api.post(EVENTS, 409, id="a", payload="x"),
+            "?replace=true to replace the event",
+        ),
+        (await api.patch(f"{EVENTS}/a", 400, after="1d"), "again with ?replace=true"),
+        (await api.post(EVENTS, 400, payload="", expires_after=1912345678), "use expires_at"),
+        (await schedule(cron="@every 5m"), "an interval as every"),
+        (await schedule(cron="TZ=UTC * * * * *"), "as tz, not in the cron expression"),
+    ):
+        assert problem["detail"].endswith(ending)

@@ -7,7 +7,7 @@ from chronosdb.node.frontends.kafka.errors import KafkaError
 from chronosdb.node.frontends.kafka.names import group_id_of, group_name, is_name
 from chronosdb.node.frontends.kafka.schema import ErrorCode
 from chronosdb.node.frontends.kafka.topic_configs import TopicConfigs
-from tests.support.kafka import RawKafka, kafka_broker, kafka_cluster
+from tests.support.kafka import RawKafka, kafka_broker
 from tests.support.kafka_member import Member, assignment, coordinator, stable_pair
 
 
@@ -23,15 +23,14 @@ async def configs_of(raw, name):
     return result.error_code or {config.name: config.value for config in result.configs}
 
 
-async def test_configs_become_topic_settings(clock):
-    async with kafka_broker(clock) as (_, db, raw):
-        given = {"retention.ms": "60000", "retention.bytes": "-1", "chronos.max.pending": "9"}
-        given |= {"flush.ms": str(2**63 - 1), "min.cleanable.dirty.ratio": "0.01"}
-        given |= {"compression.type": "lz4", "preallocate": "true"}
-        assert not (await create(raw, given)).error_code
-        native = {"retention_ms": 60_000, "dedup_window_ms": 60_000, "retention_bytes": 0}
-        await db.create_topic("new", max_pending=9, **native)  # The other configs are no conflict.
-        assert (await configs_of(raw, "new")).items() >= given.items()
+async def test_configs_become_topic_settings(db, raw):
+    given = {"retention.ms": "60000", "retention.bytes": "-1", "chronos.max.pending": "9"}
+    given |= {"flush.ms": str(2**63 - 1), "min.cleanable.dirty.ratio": "0.01"}
+    given |= {"compression.type": "lz4", "preallocate": "true"}
+    assert not (await create(raw, given)).error_code
+    native = {"retention_ms": 60_000, "dedup_window_ms": 60_000, "retention_bytes": 0}
+    await db.create_topic("new", max_pending=9, **native)  # The other configs are no conflict.
+    assert (await configs_of(raw, "new")).items() >= given.items()
 
 
 async def test_described_configs_show_node_defaults_and_can_create_a_copy(clock):
@@ -81,22 +80,20 @@ async def alter(raw, *configs, api="incremental_alter_configs", **fields):
     return (await raw.request(api, 1, resources=[resource], **fields)).responses[0].error_code.name
 
 
-async def test_configs_are_set_appended_to_and_deleted(clock):
-    async with kafka_broker(clock) as (_, db, raw):
-        assert await alter(raw, ("retention.ms", 0, "5000"), validate_only=True) == "none"
-        assert (await db.topic("t")).settings == {}
-        await alter(raw, ("retention.ms", 0, "5000"), ("cleanup.policy", 2, "compact"))
-        expected = {"retention_ms": 5000, "dedup_window_ms": 5000, "cleanup": 2}
-        assert (await db.topic("t")).settings == expected
-        await alter(raw, ("retention.ms", 1, None), ("cleanup.policy", 3, "delete"))
-        assert (await db.topic("t")).settings == {"dedup_window_ms": 5000, "cleanup": 1}
+async def test_configs_are_set_appended_to_and_deleted(db, raw):
+    assert await alter(raw, ("retention.ms", 0, "5000"), validate_only=True) == "none"
+    assert (await db.topic("t")).settings == {}
+    await alter(raw, ("retention.ms", 0, "5000"), ("cleanup.policy", 2, "compact"))
+    expected = {"retention_ms": 5000, "dedup_window_ms": 5000, "cleanup": 2}
+    assert (await db.topic("t")).settings == expected
+    await alter(raw, ("retention.ms", 1, None), ("cleanup.policy", 3, "delete"))
+    assert (await db.topic("t")).settings == {"dedup_window_ms": 5000, "cleanup": 1}
 
 
-async def test_a_replacement_resets_only_the_configs_that_kafka_has(clock):
-    async with kafka_broker(clock) as (_, db, raw):
-        await alter(raw, ("segment.ms", 0, "1"), ("chronos.max.pending", 0, "9"))
-        await alter(raw, ("flush.ms", 0, "2"), api="alter_configs")
-        assert (await db.topic("t")).settings == {"max_pending": 9, "kafka.flush.ms": 2}
+async def test_a_replacement_resets_only_the_configs_that_kafka_has(db, raw):
+    await alter(raw, ("segment.ms", 0, "1"), ("chronos.max.pending", 0, "9"))
+    await alter(raw, ("flush.ms", 0, "2"), api="alter_configs")
+    assert (await db.topic("t")).settings == {"max_pending": 9, "kafka.flush.ms": 2}
 
 
 async def test_invalid_changes_are_refused_even_in_a_dry_run(clock):
@@ -113,47 +110,41 @@ async def test_a_broker_describes_its_configs(clock):
         assert [(config.value, config.read_only) for config in result.configs] == [("4", True)]
 
 
-async def test_partitions_cannot_be_added(clock):
-    async with kafka_broker(clock) as (_, _, raw):
-        topics = [{"name": "t", "count": count} for count in (1, 2)]
-        results = (await raw.request("create_partitions", 3, topics=topics)).results
-        assert [r.error_code.name for r in results] == ["invalid_partitions", "policy_violation"]
+async def test_partitions_cannot_be_added(raw):
+    topics = [{"name": "t", "count": count} for count in (1, 2)]
+    results = (await raw.request("create_partitions", 3, topics=topics)).results
+    assert [r.error_code.name for r in results] == ["invalid_partitions", "policy_violation"]
 
 
-async def test_only_native_consumers_prevent_the_deletion_of_a_topic(clock):
-    async with kafka_broker(clock) as (_, db, raw):
+async def test_only_native_consumers_prevent_the_deletion_of_a_topic(db, raw):
+    async def delete():
+        return (await raw.request("delete_topics", 5, topic_names=["t"])).responses[0]
 
-        async def delete():
-            return (await raw.request("delete_topics", 5, topic_names=["t"])).responses[0]
-
-        await Member(raw).commit(0)
-        await Member(raw).join()
-        async with db.consume("t", group="native"):
-            assert (await delete()).error_code is ErrorCode.policy_violation
-        assert (await delete()).error_code is ErrorCode.none
+    await Member(raw).commit(0)
+    await Member(raw).join()
+    async with db.consume("t", group="native"):
+        assert (await delete()).error_code is ErrorCode.policy_violation
+    assert (await delete()).error_code is ErrorCode.none
 
 
-async def test_a_protected_topic_is_deleted_only_after_the_setting_is_cleared(clock):
-    async with kafka_broker(clock) as (_, db, raw):
+async def test_a_protected_topic_is_deleted_only_after_the_setting_is_cleared(db, raw):
+    async def delete():
+        return (await raw.request("delete_topics", 5, topic_names=["t"])).responses[0]
 
-        async def delete():
-            return (await raw.request("delete_topics", 5, topic_names=["t"])).responses[0]
-
-        await db.update_topic("t", protected=True)
-        refusal = await delete()
-        assert refusal.error_code is ErrorCode.policy_violation
-        assert "is protected" in refusal.error_message
-        await db.update_topic("t", protected="false")
-        assert (await delete()).error_code is ErrorCode.none
+    await db.update_topic("t", protected=True)
+    refusal = await delete()
+    assert refusal.error_code is ErrorCode.policy_violation
+    assert "is protected" in refusal.error_message
+    await db.update_topic("t", protected="false")
+    assert (await delete()).error_code is ErrorCode.none
 
 
-async def test_every_replica_reports_its_size(clock):
-    async with kafka_cluster(clock) as nodes:
-        raw = await RawKafka.connect(nodes.any)
-        await trio.sleep(1)
-        wanted = [{"topic": "t", "partitions": [0, 1, 2]}]
-        [directory] = (await raw.request("describe_log_dirs", 4, topics=wanted)).results
-        assert [one.partition_size > 0 for one in directory.topics[0].partitions] == [True] * 3
+async def test_every_replica_reports_its_size(nodes):
+    raw = await RawKafka.connect(nodes.any)
+    await trio.sleep(1)
+    wanted = [{"topic": "t", "partitions": [0, 1, 2]}]
+    [directory] = (await raw.request("describe_log_dirs", 4, topics=wanted)).results
+    assert [one.partition_size > 0 for one in directory.topics[0].partitions] == [True] * 3
 
 
 def test_any_group_id_has_a_name_of_its_own_that_leads_back_to_it():
@@ -164,53 +155,48 @@ def test_any_group_id_has_a_name_of_its_own_that_leads_back_to_it():
     assert list(map(group_id_of, names)) == short + names[len(short) :]
 
 
-async def test_any_node_creates_describes_and_deletes_a_topic(clock):
-    async with kafka_cluster(clock) as nodes:
-        first, second, third = [await RawKafka.connect(node) for node in nodes.running]
-        created = await create(first, num_partitions=2)
-        assert (created.num_partitions, created.replication_factor) == (2, 3)
-        assert (await configs_of(second, "new"))["min.insync.replicas"] == "2"
-        for code in (ErrorCode.none, ErrorCode.unknown_topic_id):
-            deleted = await third.request(
-                "delete_topics", 6, topics=[{"topic_id": created.topic_id}]
-            )
-            assert deleted.responses[0].error_code is code
+async def test_any_node_creates_describes_and_deletes_a_topic(nodes):
+    first, second, third = [await RawKafka.connect(node) for node in nodes.running]
+    created = await create(first, num_partitions=2)
+    assert (created.num_partitions, created.replication_factor) == (2, 3)
+    assert (await configs_of(second, "new"))["min.insync.replicas"] == "2"
+    for code in (ErrorCode.none, ErrorCode.unknown_topic_id):
+        deleted = await third.request("delete_topics", 6, topics=[{"topic_id": created.topic_id}])
+        assert deleted.responses[0].error_code is code
 
 
-async def test_a_group_is_listed_once_and_can_be_deleted_when_empty(clock):
-    async with kafka_cluster(clock) as nodes:
-        leader, follower = await stable_pair(await coordinator(nodes))
-        await leader.commit(1)
-        everywhere = [await RawKafka.connect(node) for node in nodes.running]
+async def test_a_group_is_listed_once_and_can_be_deleted_when_empty(nodes):
+    leader, follower = await stable_pair(await coordinator(nodes))
+    await leader.commit(1)
+    everywhere = [await RawKafka.connect(node) for node in nodes.running]
 
-        async def listed(*states):
-            replies = [await r.request("list_groups", 5, states_filter=states) for r in everywhere]
-            return [group.group_id for reply in replies for group in reply.groups]
+    async def listed(*states):
+        replies = [await r.request("list_groups", 5, states_filter=states) for r in everywhere]
+        return [group.group_id for reply in replies for group in reply.groups]
 
-        async def delete():
-            response = await leader.raw.request("delete_groups", 2, groups_names=["g"])
-            return response.results[0].error_code
+    async def delete():
+        response = await leader.raw.request("delete_groups", 2, groups_names=["g"])
+        return response.results[0].error_code
 
-        group, other = (await leader.raw.request("describe_groups", 5, groups=["g", ""])).groups
-        assert [m.member_assignment for m in group.members] == [assignment(0), assignment(1)]
-        assert other.error_code is ErrorCode.invalid_group_id
-        assert (await listed("STABLE"), await listed("Empty")) == (["g"], [])
-        assert await delete() is ErrorCode.non_empty_group
-        await leader.leave()
-        await follower.leave()
-        assert await listed("Empty") == ["g"]
-        assert [await delete(), await delete()] == [ErrorCode.none, ErrorCode.group_id_not_found]
-        assert (await listed(), await leader.committed()) == ([], (-1, ""))
+    group, other = (await leader.raw.request("describe_groups", 5, groups=["g", ""])).groups
+    assert [m.member_assignment for m in group.members] == [assignment(0), assignment(1)]
+    assert other.error_code is ErrorCode.invalid_group_id
+    assert (await listed("STABLE"), await listed("Empty")) == (["g"], [])
+    assert await delete() is ErrorCode.non_empty_group
+    await leader.leave()
+    await follower.leave()
+    assert await listed("Empty") == ["g"]
+    assert [await delete(), await delete()] == [ErrorCode.none, ErrorCode.group_id_not_found]
+    assert (await listed(), await leader.committed()) == ([], (-1, ""))
 
 
-async def test_an_offset_is_deleted_only_while_nobody_subscribes_to_its_topic(clock):
-    async with kafka_broker(clock) as (_, _, raw):
-        member = Member(raw)
-        await member.commit(1)
-        await member.join()
-        topics = [{"name": "t", "partitions": [{"partition_index": 0}]}]
-        for code, offset in ((ErrorCode.group_subscribed_to_topic, 1), (ErrorCode.none, -1)):
-            response = await raw.request("offset_delete", 0, group_id="g", topics=topics)
-            assert response.topics[0].partitions[0].error_code is code
-            assert await member.committed() == (offset, "")
-            await member.leave()
+async def test_an_offset_is_deleted_only_while_nobody_subscribes_to_its_topic(raw):
+    member = Member(raw)
+    await member.commit(1)
+    await member.join()
+    topics = [{"name": "t", "partitions": [{"partition_index": 0}]}]
+    for code, offset in ((ErrorCode.group_subscribed_to_topic, 1), (ErrorCode.none, -1)):
+        response = await raw.request("offset_delete", 0, group_id="g", topics=topics)
+        assert response.topics[0].partitions[0].error_code is code
+        assert await member.committed() == (offset, "")
+        await member.leave()

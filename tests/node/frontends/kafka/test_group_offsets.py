@@ -22,14 +22,13 @@ async def test_a_rewound_offset_and_its_metadata_survive(clock, how):
         assert await (await Member.connect(node)).committed() == (3, "é")
 
 
-async def test_commits_bypass_raft_and_repeated_ones_write_nothing(clock):
-    async with kafka_broker(clock) as (node, _, raw):
-        await Member(raw).commit(1)
-        index = node.node.mode.metadata.applied_index
-        await Member(raw).commit(2)
-        node.disk.calls.clear()
-        assert await Member(raw).commit(2) is ErrorCode.none
-        assert (node.node.mode.metadata.applied_index, node.disk.calls) == (index, [])
+async def test_commits_bypass_raft_and_repeated_ones_write_nothing(node, raw):
+    await Member(raw).commit(1)
+    index = node.node.mode.metadata.applied_index
+    await Member(raw).commit(2)
+    node.disk.calls.clear()
+    assert await Member(raw).commit(2) is ErrorCode.none
+    assert (node.node.mode.metadata.applied_index, node.disk.calls) == (index, [])
 
 
 @pytest.mark.usefixtures("steady")
@@ -45,21 +44,19 @@ async def test_retention_waits_for_the_offset_and_keeps_it(clock):
         assert await (await Member.connect(node)).committed() == (50, "kept")
 
 
-async def test_invalid_commits_are_refused(clock):
-    async with kafka_broker(clock) as (_, _, raw):
-        member = Member(raw)
-        for place in ({"partition": 1}, {"partition": -1}, {"topic": "none"}, {"topic": "a b"}):
-            assert await member.commit(1, **place) is ErrorCode.unknown_topic_or_partition
-        assert await member.commit(1, metadata="x" * 4097) is ErrorCode.offset_metadata_too_large
-        assert await member.committed() == await member.committed(-1) == (-1, "")
+async def test_invalid_commits_are_refused(raw):
+    member = Member(raw)
+    for place in ({"partition": 1}, {"partition": -1}, {"topic": "none"}, {"topic": "a b"}):
+        assert await member.commit(1, **place) is ErrorCode.unknown_topic_or_partition
+    assert await member.commit(1, metadata="x" * 4097) is ErrorCode.offset_metadata_too_large
+    assert await member.committed() == await member.committed(-1) == (-1, "")
 
 
-async def test_the_largest_offset_has_no_lag_and_survives_a_checkpoint(clock):
-    async with kafka_broker(clock) as (node, db, raw):
-        await Member(raw).commit(2**63 - 1)
-        await node.restart()
-        assert await (await Member.connect(node)).committed() == (2**63 - 1, "")
-        assert (await db.group("t", "g")).lag == 0
+async def test_the_largest_offset_has_no_lag_and_survives_a_checkpoint(node, db, raw):
+    await Member(raw).commit(2**63 - 1)
+    await node.restart()
+    assert await (await Member.connect(node)).committed() == (2**63 - 1, "")
+    assert (await db.group("t", "g")).lag == 0
 
 
 async def test_a_fetch_without_topics_returns_all_offsets(clock):
@@ -70,16 +67,15 @@ async def test_a_fetch_without_topics_returns_all_offsets(clock):
         assert [(p.partition_index, p.committed_offset) for p in topic.partitions] == [(1, 5)]
 
 
-async def test_native_and_kafka_consumers_cannot_share_a_group(clock):
-    async with kafka_broker(clock) as (_, db, raw):
+async def test_native_and_kafka_consumers_cannot_share_a_group(db, raw):
+    async with db.consume("t", group="g"):
+        assert (await Member(raw).join()).error_code is ErrorCode.inconsistent_group_protocol
+        assert await Member(raw).commit(1) is ErrorCode.inconsistent_group_protocol
+    await db.delete_group("t", "g")
+    await Member(raw).commit(1)
+    with pytest.raises(Conflict, match="mode kafka"):
         async with db.consume("t", group="g"):
-            assert (await Member(raw).join()).error_code is ErrorCode.inconsistent_group_protocol
-            assert await Member(raw).commit(1) is ErrorCode.inconsistent_group_protocol
-        await db.delete_group("t", "g")
-        await Member(raw).commit(1)
-        with pytest.raises(Conflict, match="mode kafka"):
-            async with db.consume("t", group="g"):
-                pass
+            pass
 
 
 async def check_native_commands(node, db):
@@ -126,29 +122,27 @@ async def leading_coordinator(nodes):
     return node
 
 
-async def test_offsets_survive_the_loss_of_the_coordinator_and_a_leader(clock):
-    async with kafka_cluster(clock) as nodes:
-        old = await leading_coordinator(nodes)
-        member = await Member.connect(old)
-        for partition in range(3):
-            assert await member.commit(10 + partition, partition) is ErrorCode.none
-        await old.kill()
-        member = await Member.connect(nodes.any)
-        for partition in range(3):
-            found = ErrorCode.coordinator_load_in_progress
-            with trio.fail_after(15):
-                while found is ErrorCode.coordinator_load_in_progress:
-                    found = await member.committed(partition)
-            assert found == (10 + partition, "")
-        assert await (await Member.connect(await coordinator(nodes))).commit(1) is ErrorCode.none
+async def test_offsets_survive_the_loss_of_the_coordinator_and_a_leader(nodes):
+    old = await leading_coordinator(nodes)
+    member = await Member.connect(old)
+    for partition in range(3):
+        assert await member.commit(10 + partition, partition) is ErrorCode.none
+    await old.kill()
+    member = await Member.connect(nodes.any)
+    for partition in range(3):
+        found = ErrorCode.coordinator_load_in_progress
+        with trio.fail_after(15):
+            while found is ErrorCode.coordinator_load_in_progress:
+                found = await member.committed(partition)
+        assert found == (10 + partition, "")
+    assert await (await Member.connect(await coordinator(nodes))).commit(1) is ErrorCode.none
 
 
-async def test_a_commit_is_not_confirmed_without_a_quorum(clock):
-    async with kafka_cluster(clock) as nodes:
-        node = await leading_coordinator(nodes)
-        member = await Member.connect(node)
-        assert await member.commit(1) is ErrorCode.none
-        await trio.sleep(1)
-        nodes.cut_off(node.name)
-        assert await member.commit(2) is ErrorCode.not_coordinator
-        node.hosts.heal()
+async def test_a_commit_is_not_confirmed_without_a_quorum(nodes):
+    node = await leading_coordinator(nodes)
+    member = await Member.connect(node)
+    assert await member.commit(1) is ErrorCode.none
+    await trio.sleep(1)
+    nodes.cut_off(node.name)
+    assert await member.commit(2) is ErrorCode.not_coordinator
+    node.hosts.heal()

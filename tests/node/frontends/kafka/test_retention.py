@@ -7,7 +7,7 @@ from chronosdb.node.frontends.kafka.schema import ErrorCode
 from tests.node.backup.support import source
 from tests.node.partition.support import HOW
 from tests.node.partition.test_key_index import reopen
-from tests.support.kafka import LISTEN, RawKafka, kafka_broker, kafka_cluster, record
+from tests.support.kafka import LISTEN, RawKafka, kafka_broker, record
 from tests.support.kafka_member import Member
 
 SHORT = {"retention_ms": 1000, "dedup_window_ms": 1000}
@@ -27,16 +27,15 @@ async def delete(raw, offset):
 
 
 @pytest.mark.parametrize(("ignores", "first"), [(0, 0), (1, 5)])
-async def test_an_offset_holds_records_back_unless_the_topic_ignores_it(clock, ignores, first):
-    async with kafka_broker(clock) as (_, db, raw):
-        await raw.produce(*[record()] * 5)
-        await Member(raw).commit(1)
-        await db.update_topic("t", retention_ignores_offsets=ignores, **SHORT)
-        await trio.sleep(PASS_S)
-        assert (await first_offset(raw), await Member(raw).committed()) == (first, (1, ""))
-        await raw.produce(record())
-        assert [one.lag for one in (await db.group("t", "g")).partitions] == [6 - max(1, first)]
-        assert (await raw.fetch(1)).error_code.name == ("offset_out_of_range" if first else "none")
+async def test_an_offset_holds_records_back_unless_the_topic_ignores_it(db, raw, ignores, first):
+    await raw.produce(*[record()] * 5)
+    await Member(raw).commit(1)
+    await db.update_topic("t", retention_ignores_offsets=ignores, **SHORT)
+    await trio.sleep(PASS_S)
+    assert (await first_offset(raw), await Member(raw).committed()) == (first, (1, ""))
+    await raw.produce(record())
+    assert [one.lag for one in (await db.group("t", "g")).partitions] == [6 - max(1, first)]
+    assert (await raw.fetch(1)).error_code.name == ("offset_out_of_range" if first else "none")
 
 
 async def test_a_backup_restores_an_offset_that_retention_has_passed(clock):
@@ -53,34 +52,31 @@ async def test_a_backup_restores_an_offset_that_retention_has_passed(clock):
         assert [one.lag for one in (await db.group("t", "g")).partitions] == [2]
 
 
-async def test_a_native_group_always_holds_records_back(clock):
-    async with kafka_broker(clock) as (_, db, raw):
-        await db.create_group("t", "native")
-        await raw.produce(record())
-        await db.update_topic("t", retention_ignores_offsets=1, **SHORT)
-        await trio.sleep(PASS_S)
-        assert await delete(raw, 1) is ErrorCode.policy_violation
-        assert await first_offset(raw) == 0
+async def test_a_native_group_always_holds_records_back(db, raw):
+    await db.create_group("t", "native")
+    await raw.produce(record())
+    await db.update_topic("t", retention_ignores_offsets=1, **SHORT)
+    await trio.sleep(PASS_S)
+    assert await delete(raw, 1) is ErrorCode.policy_violation
+    assert await first_offset(raw) == 0
 
 
-async def test_deleted_records_are_gone_for_every_consumer(clock):
-    async with kafka_broker(clock) as (_, db, raw):
-        await raw.produce(*[record()] * 5)
-        await Member(raw).commit(1)
-        assert [await delete(raw, n) for n in (3, 2, 6)] == [3, 3, ErrorCode.offset_out_of_range]
-        assert (await raw.fetch(2)).error_code is ErrorCode.offset_out_of_range
-        assert list(await raw.values(3)) == [3, 4]
-        async with db.consume("t", group="new", start="earliest") as events:
-            assert (await anext(events)).position == 3
+async def test_deleted_records_are_gone_for_every_consumer(db, raw):
+    await raw.produce(*[record()] * 5)
+    await Member(raw).commit(1)
+    assert [await delete(raw, n) for n in (3, 2, 6)] == [3, 3, ErrorCode.offset_out_of_range]
+    assert (await raw.fetch(2)).error_code is ErrorCode.offset_out_of_range
+    assert list(await raw.values(3)) == [3, 4]
+    async with db.consume("t", group="new", start="earliest") as events:
+        assert (await anext(events)).position == 3
 
 
 @HOW
-async def test_the_first_offset_survives_a_restart(clock, how):
-    async with kafka_broker(clock) as (node, _, raw):
-        await raw.produce(*[record()] * 5)
-        assert await delete(raw, 3) == 3
-        await reopen(node, how)
-        assert await first_offset(await RawKafka.connect(node)) == 3
+async def test_the_first_offset_survives_a_restart(node, raw, how):
+    await raw.produce(*[record()] * 5)
+    assert await delete(raw, 3) == 3
+    await reopen(node, how)
+    assert await first_offset(await RawKafka.connect(node)) == 3
 
 
 async def test_deleted_records_free_their_segments_and_pending_ones_stay(clock):
@@ -99,16 +95,14 @@ async def test_deleted_records_free_their_segments_and_pending_ones_stay(clock):
         assert (await db.count_pending("t"), await first_offset(raw)) == (1, 12)
 
 
-async def test_the_first_offset_survives_a_failover(clock):
-    async with kafka_cluster(clock) as nodes:
+async def test_the_first_offset_survives_a_failover(nodes):
+    async def leader():
+        node = nodes[(await nodes.wait_for_leaders()).leaders[0]]
+        await trio.sleep(1)
+        return node, await RawKafka.connect(node)
 
-        async def leader():
-            node = nodes[(await nodes.wait_for_leaders()).leaders[0]]
-            await trio.sleep(1)
-            return node, await RawKafka.connect(node)
-
-        old, raw = await leader()
-        await raw.produce(*[record()] * 5)
-        assert await delete(raw, 3) == 3
-        await old.kill()
-        assert await first_offset((await leader())[1]) == 3
+    old, raw = await leader()
+    await raw.produce(*[record()] * 5)
+    assert await delete(raw, 3) == 3
+    await old.kill()
+    assert await first_offset((await leader())[1]) == 3

@@ -18,7 +18,8 @@ from tests.node.metadata.test_feature_level import NAMES, mixed
 from tests.node.partition.support import HOW
 from tests.node.partition.test_key_index import reopen
 from tests.node.transactions.support import letters, partition_of, stored
-from tests.support.kafka import LISTEN, RawKafka, kafka_broker, kafka_cluster, record, records_in
+from tests.support.fixtures import fixture_of, parts_of
+from tests.support.kafka import LISTEN, RawKafka, kafka_broker, record, records_in
 from tests.support.kafka_member import Member, coordinator, stable_pair
 from tests.support.kafka_producer import Producer, transaction_coordinator
 from tests.support.soak import soak_after
@@ -47,6 +48,10 @@ async def stable_offset(node):
     return reply.error_code or row.error_code or row.committed_offset
 
 
+running = fixture_of(producing)
+node, db, producer = parts_of("running", 3)
+
+
 async def test_a_commit_shows_records_and_offsets_together(clock):
     async with producing(clock, partitions=2) as (node, _, producer):
         member = await Member.connect(node)
@@ -62,32 +67,30 @@ async def test_a_commit_shows_records_and_offsets_together(clock):
 
 
 @pytest.mark.parametrize("commit", [False, True])
-async def test_a_scheduled_record_fires_only_after_a_commit(clock, commit):
-    async with producing(clock) as (node, db, producer):
-        await producer.write(record(b"overdue", delay_ms=1000), record(b"later", delay_ms=9000))
-        await producer.send_offset(7, await Member.connect(node))
-        await trio.sleep(5)
-        assert (await values(node), await db.count_pending("t")) == ([], 0)
-        assert not await producer.end(commit)
-        assert await values(node) == [b"overdue"] * commit
-        await producer.write(b"next")
-        await producer.end()
-        await trio.sleep(5)
-        assert await values(node) == ([b"overdue", b"next", b"later"] if commit else [b"next"])
-        assert await stable_offset(node) == (7 if commit else -1)
+async def test_a_scheduled_record_fires_only_after_a_commit(node, db, producer, commit):
+    await producer.write(record(b"overdue", delay_ms=1000), record(b"later", delay_ms=9000))
+    await producer.send_offset(7, await Member.connect(node))
+    await trio.sleep(5)
+    assert (await values(node), await db.count_pending("t")) == ([], 0)
+    assert not await producer.end(commit)
+    assert await values(node) == [b"overdue"] * commit
+    await producer.write(b"next")
+    await producer.end()
+    await trio.sleep(5)
+    assert await values(node) == ([b"overdue", b"next", b"later"] if commit else [b"next"])
+    assert await stable_offset(node) == (7 if commit else -1)
 
 
-async def test_repeated_requests_change_nothing(clock):
-    async with producing(clock) as (node, _, producer):
-        await producer.write(b"a")
-        assert not await producer.send(b"a", sequence=0)
-        assert await producer.send(b"gap", sequence=2) is ErrorCode.out_of_order_sequence_number
-        assert [await producer.end(), await producer.end()] == [0, 0]
-        assert await producer.end(commit=False) is ErrorCode.invalid_txn_state
-        assert await producer.send(b"unannounced") is ErrorCode.invalid_txn_state
-        await producer.write(b"a", sequence=0)
-        await producer.end()
-        assert await values(node) == [b"a"]
+async def test_repeated_requests_change_nothing(node, producer):
+    await producer.write(b"a")
+    assert not await producer.send(b"a", sequence=0)
+    assert await producer.send(b"gap", sequence=2) is ErrorCode.out_of_order_sequence_number
+    assert [await producer.end(), await producer.end()] == [0, 0]
+    assert await producer.end(commit=False) is ErrorCode.invalid_txn_state
+    assert await producer.send(b"unannounced") is ErrorCode.invalid_txn_state
+    await producer.write(b"a", sequence=0)
+    await producer.end()
+    assert await values(node) == [b"a"]
 
 
 async def test_a_new_producer_aborts_and_fences_the_old_one(clock):
@@ -157,47 +160,44 @@ async def test_successors_wait_until_a_commit_is_visible(clock):
         assert await values(node, 1) == [b"state"]
 
 
-async def test_a_member_that_loses_its_partitions_meanwhile_cannot_add_offsets(clock):
-    async with producing(clock) as (node, _, producer):
-        leader, follower = await stable_pair(node)
-        assert not await producer.send_offset(1, follower)
-        assert not await producer.end()
-        await producer.begin()
-        committer, second = partition_of(node, LOG)._committer, await Member.connect(node)
-        second.id = follower.id
-        row = {"topics": [{"name": "t", "partitions": [{"committed_offset": 2}]}]}
-        committer.pause(True)
-        fields = producer.identity | follower.identity | row
-        sent = await follower.raw.send("txn_offset_commit", 3, **fields)
-        await trio.sleep(0.1)
-        await second.leave()
-        committer.pause(False)
-        [result] = (await follower.raw.receive(*sent)).topics[0].partitions
-        assert result.error_code is ErrorCode.unknown_member_id
-        leader.generation -= 1
-        assert await producer.send_offset(3, leader) is ErrorCode.illegal_generation
+async def test_a_member_that_loses_its_partitions_meanwhile_cannot_add_offsets(node, producer):
+    leader, follower = await stable_pair(node)
+    assert not await producer.send_offset(1, follower)
+    assert not await producer.end()
+    await producer.begin()
+    committer, second = partition_of(node, LOG)._committer, await Member.connect(node)
+    second.id = follower.id
+    row = {"topics": [{"name": "t", "partitions": [{"committed_offset": 2}]}]}
+    committer.pause(True)
+    fields = producer.identity | follower.identity | row
+    sent = await follower.raw.send("txn_offset_commit", 3, **fields)
+    await trio.sleep(0.1)
+    await second.leave()
+    committer.pause(False)
+    [result] = (await follower.raw.receive(*sent)).topics[0].partitions
+    assert result.error_code is ErrorCode.unknown_member_id
+    leader.generation -= 1
+    assert await producer.send_offset(3, leader) is ErrorCode.illegal_generation
 
 
-async def test_the_first_versions_name_no_member_and_know_no_fencing(clock):
-    async with producing(clock) as (node, _, producer):
-        await stable_pair(node)
-        request, identity = producer.raw.request, producer.identity
-        topics = [{"name": "t", "partitions": [{"committed_offset": 4}]}]
-        await request("add_offsets_to_txn", 0, group_id="g", **identity)
-        await request("txn_offset_commit", 0, group_id="g", topics=topics, **identity)
-        await request("end_txn", 0, committed=True, **identity)
-        assert await stable_offset(node) == 4
-        await Producer.start(node)
-        assert (await request("end_txn", 0, **identity)).error_code.name == "invalid_producer_epoch"
+async def test_the_first_versions_name_no_member_and_know_no_fencing(node, producer):
+    await stable_pair(node)
+    request, identity = producer.raw.request, producer.identity
+    topics = [{"name": "t", "partitions": [{"committed_offset": 4}]}]
+    await request("add_offsets_to_txn", 0, group_id="g", **identity)
+    await request("txn_offset_commit", 0, group_id="g", topics=topics, **identity)
+    await request("end_txn", 0, committed=True, **identity)
+    assert await stable_offset(node) == 4
+    await Producer.start(node)
+    assert (await request("end_txn", 0, **identity)).error_code.name == "invalid_producer_epoch"
 
 
-async def test_the_log_dump_describes_a_transaction(clock):
-    async with producing(clock) as (node, _, producer):
-        await producer.write(record(event_id="a"))
-        await producer.send_offset(7, await Member.connect(node))
-        await producer.end(commit=False)
-        dump = json.dumps(list(map(describe, partition_of(node, LOG).history().log.scan())))
-        assert all(part in dump for part in ('"message_id": "a"', '"start": 7', '"aborted"'))
+async def test_the_log_dump_describes_a_transaction(node, producer):
+    await producer.write(record(event_id="a"))
+    await producer.send_offset(7, await Member.connect(node))
+    await producer.end(commit=False)
+    dump = json.dumps(list(map(describe, partition_of(node, LOG).history().log.scan())))
+    assert all(part in dump for part in ('"message_id": "a"', '"start": 7', '"aborted"'))
 
 
 async def test_ids_deduplicate_and_cancel_as_outside_transactions(clock):
@@ -211,19 +211,18 @@ async def test_ids_deduplicate_and_cancel_as_outside_transactions(clock):
         assert await letters(db, "t") == []
 
 
-async def test_a_deleted_topic_gets_dead_letters_and_a_deleted_group_no_offset(clock):
-    async with producing(clock) as (node, db, producer):
-        await producer.write(b"a")
-        await producer.send_offset(1, member := await Member.connect(node))
-        await db.delete_group("t", "g")
-        await producer.end()
-        assert (await values(node), partition_of(node, "t").groups) == ([b"a"], {})
-        await producer.write(b"b")
-        await producer.send_offset(2, member)
-        await db.delete_topic("t")
-        assert not await producer.end()
-        await trio.sleep(2)
-        assert await stored(db, "t.dlq") == [b"b"]
+async def test_a_deleted_topic_gets_dead_letters_and_a_deleted_group_no_offset(node, db, producer):
+    await producer.write(b"a")
+    await producer.send_offset(1, member := await Member.connect(node))
+    await db.delete_group("t", "g")
+    await producer.end()
+    assert (await values(node), partition_of(node, "t").groups) == ([b"a"], {})
+    await producer.write(b"b")
+    await producer.send_offset(2, member)
+    await db.delete_topic("t")
+    assert not await producer.end()
+    await trio.sleep(2)
+    assert await stored(db, "t.dlq") == [b"b"]
 
 
 async def test_limits(clock, monkeypatch):
@@ -286,30 +285,30 @@ async def trim(node, db):
 
 @HOW
 @pytest.mark.parametrize("committed", [False, True])
-async def test_an_unfinished_transaction_outlives_retention_and_a_restart(clock, how, committed):
-    async with producing(clock) as (node, db, producer):
-        await producer.write(b"done")
+async def test_an_unfinished_transaction_outlives_retention_and_a_restart(
+    node, db, producer, how, committed
+):
+    await producer.write(b"done")
+    await producer.end()
+    assert await trim(node, db)
+    await producer.write(b"a")
+    await producer.send_offset(7, await Member.connect(node))
+    await trim(node, db)
+    if committed:
+        partition_of(node, LOG).relay_gate.pause(600_000)
         await producer.end()
-        assert await trim(node, db)
-        await producer.write(b"a")
-        await producer.send_offset(7, await Member.connect(node))
         await trim(node, db)
-        if committed:
-            partition_of(node, LOG).relay_gate.pause(600_000)
-            await producer.end()
-            await trim(node, db)
-        await reopen(node, how)
-        producer.raw = await RawKafka.connect(node)
-        assert not await producer.end()
-        assert (await values(node), await stable_offset(node)) == ([b"done", b"a"], 7)
+    await reopen(node, how)
+    producer.raw = await RawKafka.connect(node)
+    assert not await producer.end()
+    assert (await values(node), await stable_offset(node)) == ([b"done", b"a"], 7)
 
 
-async def test_an_idle_producer_outlives_its_records(clock):
-    async with producing(clock) as (node, db, producer):
-        assert await trim(node, db)
-        await reopen(node, "views deleted")
-        producer.raw = await RawKafka.connect(node)
-        assert not await producer.begin()
+async def test_an_idle_producer_outlives_its_records(node, db, producer):
+    assert await trim(node, db)
+    await reopen(node, "views deleted")
+    producer.raw = await RawKafka.connect(node)
+    assert not await producer.begin()
 
 
 async def test_a_backup_holds_a_transaction_that_is_being_relayed(clock):
@@ -338,26 +337,25 @@ async def test_erasure_removes_the_copies_of_finished_transactions(clock):
 
 
 @pytest.mark.parametrize("committed", soak_after(1, [False, True]))
-async def test_a_transaction_survives_the_loss_of_its_coordinator(clock, committed):
-    async with kafka_cluster(clock) as nodes:
-        old = await transaction_coordinator(nodes)
-        other = await RawKafka.connect(next(node for node in nodes.running if node is not old))
-        assert await Producer(other).init() is ErrorCode.not_coordinator
-        producer = await Producer.start(old)
-        for partition in range(3):
-            await producer.write(b"%d" % partition, partition=partition, via=other)
-        assert not await producer.send_offset(1, await Member.connect(await coordinator(nodes)))
-        if committed:
-            partition_of(old, LOG).relay_gate.pause(600_000)
-            assert not await producer.end()
-        await old.kill()
-        await trio.sleep(10)
-        producer.raw = await RawKafka.connect(await transaction_coordinator(nodes))
-        assert committed or not await producer.send(b"0", sequence=0, via=other)
+async def test_a_transaction_survives_the_loss_of_its_coordinator(nodes, committed):
+    old = await transaction_coordinator(nodes)
+    other = await RawKafka.connect(next(node for node in nodes.running if node is not old))
+    assert await Producer(other).init() is ErrorCode.not_coordinator
+    producer = await Producer.start(old)
+    for partition in range(3):
+        await producer.write(b"%d" % partition, partition=partition, via=other)
+    assert not await producer.send_offset(1, await Member.connect(await coordinator(nodes)))
+    if committed:
+        partition_of(old, LOG).relay_gate.pause(600_000)
         assert not await producer.end()
-        for partition, leader in enumerate((await nodes.wait_for_leaders()).leaders):
-            assert await values(nodes[leader], partition) == [b"%d" % partition]
-        assert [await stable_offset(node) for node in nodes.running] == [1, 1]
+    await old.kill()
+    await trio.sleep(10)
+    producer.raw = await RawKafka.connect(await transaction_coordinator(nodes))
+    assert committed or not await producer.send(b"0", sequence=0, via=other)
+    assert not await producer.end()
+    for partition, leader in enumerate((await nodes.wait_for_leaders()).leaders):
+        assert await values(nodes[leader], partition) == [b"%d" % partition]
+    assert [await stable_offset(node) for node in nodes.running] == [1, 1]
 
 
 async def test_transactions_wait_for_feature_level_2(clock):
