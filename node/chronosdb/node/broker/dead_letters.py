@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import hashlib
 import logging
-from collections import defaultdict, deque
+from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -24,6 +24,7 @@ from weakref import WeakValueDictionary
 import trio
 from msgspec.structs import asdict
 
+from chronosdb.node.broker.lanes import Lanes
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter, DeadLetterQueue
 from chronosdb.node.partition.partition import Partition
@@ -31,7 +32,6 @@ from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.stored.targeted import as_published
 from chronosdb.node.runtime import errors
 from chronosdb.node.runtime.future import await_callback
-from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import WalError
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
@@ -86,14 +86,10 @@ class DeadLetterPublisher:
     def __init__(self, topics: Topics, router: Router) -> None:
         self._topics = topics
         self._router = router
-        #: Invariant: each has a task, or is in `_unstarted`.
-        self._lanes: dict[_Route, _Lane] = {}
-        self._unstarted: deque[_Lane] = deque()
+        self._lanes = Lanes[_Route, _Lane]()
         self._target_locks: WeakValueDictionary[tuple[str, int | None], trio.Lock] = (
             WeakValueDictionary()
         )
-        self._wake = Signal()
-        self._stopping = False
 
     def post(self, partition: Partition, letters: Sequence[DeadLetter]) -> None:
         """Queue a group's failed events for copying to the dead-letter topic.
@@ -104,25 +100,18 @@ class DeadLetterPublisher:
 
     def stop(self) -> None:
         """Stop publishing. Events still awaiting dead-lettering are redelivered after a restart."""
-        self._stopping = True
-        self._wake.set()
+        self._lanes.stop()
 
     async def run(self) -> None:
         """Publish queued dead letters to their dead-letter topics until stopped."""
-        async with trio.open_nursery() as nursery:
-            while not self._stopping:
-                while self._unstarted:
-                    nursery.start_soon(self._drain, self._unstarted.popleft())
-                await self._wake.wait()
-            nursery.cancel_scope.cancel()
+        await self._lanes.run(self._drain)
 
     def _enqueue(self, route: _Route, letters: Sequence[DeadLetter]) -> None:
         lane = self._lanes.get(route)
         if lane is None:
             lock = self._target_locks.setdefault((route.source.id.topic, route.target), trio.Lock())
-            lane = self._lanes[route] = _Lane(route, lock)
-            self._unstarted.append(lane)
-            self._wake.set()
+            lane = _Lane(route, lock)
+            self._lanes.open(route, lane)
         lane.letters.extend(letters)
         lane.charge()
 
@@ -149,7 +138,6 @@ class DeadLetterPublisher:
                     )
                     await trio.sleep(_RETRY_S)
             lane.charge()
-        del self._lanes[lane.route]
 
     async def _send_batch(self, lane: _Lane) -> list[DeadLetter]:
         """Publish the next batch from a queue of dead letters, and return those that were stored.

@@ -8,7 +8,6 @@ the last entry together with its effects, and so applies each entry once (guaran
 from __future__ import annotations
 
 import logging
-from collections import deque
 from collections.abc import Container, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
@@ -18,6 +17,7 @@ from typing import Final, Protocol
 import trio
 
 from chronosdb.node.broker import dead_letters, router
+from chronosdb.node.broker.lanes import Lanes
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.relay_records import (
@@ -47,8 +47,8 @@ logger = logging.getLogger(__name__)
 
 #: A lane that has caught up collects entries for this many times the duration of its last request,
 #: up to a limit, so that they share one fsync of the target.
-_LINGER_FACTOR: Final = 8
-_LINGER_MAX_S: Final = 0.01
+_COLLECT_FACTOR: Final = 8
+_COLLECT_MAX_S: Final = 0.01
 #: A busy lane logs its progress this often. Later entries are only sent again after a failover.
 _CONFIRM_S: Final = 0.1
 _RETRY_MIN_S: Final = 0.05
@@ -68,7 +68,7 @@ class _Lane:
     applied: Serial = NO_SERIAL
     #: Set, and replaced, when `applied` grows.
     progress: trio.Event = field(default_factory=trio.Event)
-    #: Set when a client waits for this lane, which then does not linger.
+    #: Set when a client waits for this lane, which then does not wait for more entries.
     awaited: Signal = field(default_factory=Signal)
     #: Held from reading entries until their request has ended.
     sending: trio.Lock = field(default_factory=trio.Lock)
@@ -95,13 +95,9 @@ class Relay:
     def __init__(self, topics: Topics, routes: router.Router) -> None:
         self._topics = topics
         self._router = routes
-        #: Invariant: each has a task, or is in `_unstarted`.
-        self._lanes: dict[tuple[Partition, LogName], _Lane] = {}
-        self._unstarted: deque[_Lane] = deque()
+        self._lanes = Lanes[tuple[Partition, LogName], _Lane]()
         #: Held by a failing lane, so that a stuck target ties up a single request.
         self._probing = KeyedLock[LogName]()
-        self._wake = Signal()
-        self._scope = trio.CancelScope()
         routes.serve(f.RelayEffects, self._receive, router.RELAY)
 
     def watch(self, source: Partition) -> None:
@@ -149,26 +145,20 @@ class Relay:
 
     def stop(self) -> None:
         """Stop relaying. Each partition's next leader continues from its log."""
-        self._scope.cancel()
+        self._lanes.stop()
 
     async def run(self) -> None:
         """Relay effects until stopped."""
-        with self._scope:
-            async with trio.open_nursery() as nursery:
-                while True:
-                    while self._unstarted:
-                        nursery.start_soon(self._drain, self._unstarted.popleft())
-                    await self._wake.wait()
+        await self._lanes.run(self._drain)
 
     def _open_lane(self, source: Partition, target: LogName) -> None:
         if (source, target) not in self._lanes and not source.stopping:
-            self._lanes[source, target] = lane = _Lane(source, target)
-            self._unstarted.append(lane)
-            self._wake.set()
+            self._lanes.open((source, target), _Lane(source, target))
 
     async def _drain(self, lane: _Lane) -> None:
         source, target = lane.source, lane.target
-        backoff, warn_at_s = Backoff(_RETRY_MIN_S, _RETRY_MAX_S), trio.current_time() + _WARN_S
+        backoff = Backoff(_RETRY_MIN_S, _RETRY_MAX_S)
+        warn_at_s = trio.current_time() + _WARN_S
         while lane.queue and not source.stopping:
             try:
                 await self._relay_some(lane)
@@ -188,26 +178,29 @@ class Relay:
             else:
                 backoff.reset()
                 warn_at_s = trio.current_time() + _WARN_S
-        del self._lanes[source, target]
 
     async def _relay_some(self, lane: _Lane) -> None:
         """Send entries for a moment, then log how far the target has got."""
-        source, confirm_at_s = lane.source, trio.current_time() + _CONFIRM_S
+        source = lane.source
+        confirm_at_s = trio.current_time() + _CONFIRM_S
         while lane.is_behind and trio.current_time() < confirm_at_s and not source.stopping:
             await source.relay_gate.step()
-            newest, began_s = lane.queue[-1][0], trio.current_time()
+            newest = lane.queue[-1][0]
+            began_s = trio.current_time()
             if (topic := await self._resolve(lane.target)) is None:
-                entries, lane.failing = lane.unsent(), False
+                entries = lane.unsent()
+                lane.failing = False
                 await _confirm(lane, entries[-1][0], [one for _, one in entries if one.verbs])
                 return
             probing = self._probing.exclusive(lane.target) if lane.failing else nullcontext()
             async with probing, lane.sending:
                 lane.applied = await self._send(lane, topic, lane.unsent())
             lane.progress.set()
-            lane.progress, lane.failing = trio.Event(), False
+            lane.progress = trio.Event()
+            lane.failing = False
             if lane.applied >= newest:
-                linger_s = _LINGER_FACTOR * (trio.current_time() - began_s)
-                with trio.move_on_after(min(linger_s, _LINGER_MAX_S)):
+                collect_s = _COLLECT_FACTOR * (trio.current_time() - began_s)
+                with trio.move_on_after(min(collect_s, _COLLECT_MAX_S)):
                     await lane.awaited.wait()
         await _confirm(lane, lane.applied)
 
