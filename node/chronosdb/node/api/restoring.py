@@ -64,7 +64,8 @@ class Restorer:
                 return m.Restored(NO_REQUEST, m.RestoreCounts(), None, None)
             span = Span(max(span.start_ms, began_ms), span.end_ms)
         scan = CancelScan(history, start, start.until, span, follows=False, token=token)
-        found, counts = await scan.step(), Counter[str]()
+        found = await scan.step()
+        counts = Counter[str]()
         at_ms, mark, has_ended = scan.at_ms, scan.mark, scan.has_ended
         if len(found.offsets):
             batch = await _read(leader, found.offsets)

@@ -22,7 +22,7 @@ from chronosdb.node.peers.handshake import (
     Refused,
 )
 from chronosdb.node.peers.membership import PeerList
-from chronosdb.node.peers.outbox import Outbox
+from chronosdb.node.peers.outbox import SendQueue
 from chronosdb.node.peers.streams import nonce, read_frame
 from chronosdb.node.runtime.addresses import split_address
 from chronosdb.node.runtime.backoff import Backoff
@@ -74,7 +74,7 @@ class Link:
         #: Whether the last attempt completed a handshake.
         self._found = False
         #: None while disconnected; frames are then dropped.
-        self._outbox: Outbox | None = None
+        self._outbox: SendQueue | None = None
         self._problem = ""
 
     @property
@@ -145,7 +145,7 @@ class Link:
         return handshake.conclude(await read_frame(stream, reader))
 
     async def _serve(self, stream: trio.abc.Stream, reader: FrameReader, keys: Keys) -> str:
-        self._outbox, self._found = Outbox(stream, Sealer(keys.dialler)), True
+        self._outbox, self._found = SendQueue(stream, Sealer(keys.dialler)), True
         self._problem = ""
         logger.info("connected to peer %s at %s", self._peer, self._addresses[0])
         self._context.on_up(self._peer)
@@ -161,7 +161,7 @@ class Link:
             self._context.on_down(self._peer)
         return f"lost the connection to {self._addresses[0]}: {why}"
 
-    async def _ping(self, outbox: Outbox) -> None:
+    async def _ping(self, outbox: SendQueue) -> None:
         while True:
             outbox.add(Channel.PING, b"")
             await wait_until(next_tick_s(_PING_S))

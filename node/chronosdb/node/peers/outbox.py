@@ -23,7 +23,7 @@ _BACKPRESSURE_BYTES: Final = 4 * 1024 * 1024
 _WRITE_BYTES: Final = 256 * 1024
 
 
-class Outbox:
+class SendQueue:
     """The frames waiting to be sent on one connection."""
 
     def __init__(self, stream: trio.abc.Stream, sealer: Sealer) -> None:

@@ -24,7 +24,7 @@ STEP: Final = 64
 OnChange: TypeAlias = Callable[[ScheduleInfo | None, ScheduleInfo | None], None]
 
 
-class Agenda:
+class ScheduleHeap:
     """Finds the schedules that occur soon. Its cost is per change and occurrence, not per schedule.
 
     Invariant: after `refresh`, each runnable schedule with a next occurrence is near or waiting.

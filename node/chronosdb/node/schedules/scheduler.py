@@ -31,12 +31,12 @@ from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.loop_reads import patiently
 from chronosdb.node.runtime.signal import Signal
-from chronosdb.node.schedules.agenda import STEP, Agenda
+from chronosdb.node.schedules.agenda import STEP, ScheduleHeap
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.schedules.overlap import Overlaps
 from chronosdb.node.schedules.rewinding import rewind
 from chronosdb.node.schedules.schedule import Plan, row_bytes
-from chronosdb.node.schedules.sender import Sender
+from chronosdb.node.schedules.sender import OccurrenceSender
 from chronosdb.raft import AdvanceSchedules, ScheduleInfo
 from chronosdb.raft.limits import SCHEDULE_MARKS_MAX
 from chronosdb.wal import WalError
@@ -87,8 +87,8 @@ class Scheduler:
         self._changes = 0
         self._change_ended = Signal()
         self._names = KeyedLock[str]()
-        self._agenda = Agenda(metadata, self._changed)
-        self._sender = Sender(metadata, broker, leadership, fanout)
+        self._agenda = ScheduleHeap(metadata, self._changed)
+        self._sender = OccurrenceSender(metadata, broker, leadership, fanout)
         self.overlaps = Overlaps(env, metadata, broker)
         #: Brings the scheduler up to date with the metadata.
         self.refresh = self._agenda.refresh

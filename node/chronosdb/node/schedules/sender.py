@@ -35,7 +35,7 @@ _BATCH_BYTES: Final = 128 * 1024
 _Reply: TypeAlias = Future[Placement | ChronosError]
 
 
-class Sender:
+class OccurrenceSender:
     """Sends schedule events to partition leaders in batches, and receives them as a leader."""
 
     def __init__(

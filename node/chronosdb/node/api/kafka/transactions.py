@@ -107,7 +107,9 @@ class KafkaTransactions:
 
     async def initialize(self, key: bytes, claimed: Identity | None, timeout_ms: int) -> Identity:
         """Fence the id's earlier producers, and wait until all that they committed is visible."""
-        leader, spare_id, identity = await self._leader(key), self._new_id(), Identity(-1, -1)
+        leader = await self._leader(key)
+        spare_id = self._new_id()
+        identity = Identity(-1, -1)
 
         def decide(staging: Staging) -> Draft | None:
             nonlocal identity

@@ -69,7 +69,7 @@ class _Call(NamedTuple):
     started_s: float
 
 
-class Sender:
+class WebhookSender:
     """Delivers one group's events to its endpoint, as an ordinary pulling member."""
 
     def __init__(

@@ -14,7 +14,7 @@ from chronosdb.node.api.webhooks.targets import Key, Target
 from chronosdb.node.frontends.webhooks.capacity import CALLS_MAX, CallMemory, concurrency_max
 from chronosdb.node.frontends.webhooks.dialer import Dialer
 from chronosdb.node.frontends.webhooks.request import Headers
-from chronosdb.node.frontends.webhooks.sender import Sender
+from chronosdb.node.frontends.webhooks.sender import WebhookSender
 from chronosdb.node.monitoring.metric import Metric
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.raft import RaftError
@@ -41,9 +41,9 @@ class Senders:
         self._memory = CallMemory()
         self._concurrency_max = CALLS_MAX
         #: The senders that have not been told to stop.
-        self._senders: dict[Key, Sender] = {}
+        self._senders: dict[Key, WebhookSender] = {}
         #: All senders, with those that only finish their calls, as an ordered set.
-        self._running: dict[Sender, None] = {}
+        self._running: dict[WebhookSender, None] = {}
         self._following = trio.CancelScope()
         self._ended = trio.Event()
 
@@ -98,13 +98,13 @@ class Senders:
             elif target != self._senders[key].target:
                 self._senders[key].update(target)
 
-    def _add(self, key: Key, target: Target) -> Sender:
+    def _add(self, key: Key, target: Target) -> WebhookSender:
         session = self._service.webhook_session()
-        self._senders[key] = Sender(target, session, self._dialer, self._memory, self._env)
+        self._senders[key] = WebhookSender(target, session, self._dialer, self._memory, self._env)
         self._running[self._senders[key]] = None
         return self._senders[key]
 
-    async def _run_sender(self, key: Key, sender: Sender) -> None:
+    async def _run_sender(self, key: Key, sender: WebhookSender) -> None:
         while True:
             try:
                 await sender.run()

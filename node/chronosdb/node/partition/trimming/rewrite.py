@@ -27,7 +27,7 @@ _OVERHEAD = 128
 
 
 class CarryProposal:
-    """A write request that copies events from expired segments to the end of the log.
+    """A proposal that copies events from expired segments to the end of the log.
 
     Each copy records the event's current due time and its state. `upgraded` says whether the
     cluster has feature level 2, which adds the state "cancelled".
@@ -67,7 +67,7 @@ class CarryProposal:
 
 
 class GroupsProposal:
-    """A write request that snapshots all consumer groups before old segments are deleted.
+    """A proposal that snapshots all consumer groups before old segments are deleted.
 
     It also prevents any group from being created or reset to start within those segments.
     """
@@ -122,7 +122,7 @@ class GroupsProposal:
 def rewrite_received(
     serials: Mapping[bytes, relay_records.Serial], outcome: Outcome
 ) -> WriteProposal:
-    """Build a write request that restates how far other partitions' effects have been applied."""
+    """Build a proposal that restates how far other partitions' effects have been applied."""
 
     def draft(staging: Staging) -> Draft:
         return relay_records.received(serials, staging.now_ms, staging.epoch)
@@ -131,7 +131,7 @@ def rewrite_received(
 
 
 def rewrite_producers(keys: Sequence[bytes], outcome: Outcome) -> WriteProposal:
-    """Build a write request that restates some transactional Kafka producers."""
+    """Build a proposal that restates some transactional Kafka producers."""
 
     def draft(staging: Staging) -> Draft:
         states = {key: staging.state.producers.states.get(key) for key in keys}
@@ -141,7 +141,7 @@ def rewrite_producers(keys: Sequence[bytes], outcome: Outcome) -> WriteProposal:
 
 
 def rewrite_corrections(outcome: Outcome) -> WriteProposal:
-    """Build a write request that restates how log time differs from the clock."""
+    """Build a proposal that restates how log time differs from the clock."""
 
     def draft(staging: Staging) -> Draft:
         return clock_record(staging.state.times.corrections, staging.now_ms, staging.epoch)
@@ -150,7 +150,7 @@ def rewrite_corrections(outcome: Outcome) -> WriteProposal:
 
 
 def keep(body: Keep, outcome: Outcome) -> WriteProposal:
-    """Build a write request that restates the positions of some events that compaction keeps."""
+    """Build a proposal that restates the positions of some events that compaction keeps."""
 
     def draft(staging: Staging) -> Draft:
         return body.draft(staging.now_ms, staging.epoch)
@@ -160,7 +160,7 @@ def keep(body: Keep, outcome: Outcome) -> WriteProposal:
 
 
 def log_start(position: int, check: Callable[[], None], outcome: Outcome) -> WriteProposal:
-    """Build a write request that deletes the fired events before `position`, unless `check` raises."""
+    """Build a proposal that deletes the fired events before `position`, unless `check` raises."""
 
     def draft(staging: Staging) -> Draft:
         check()
@@ -170,7 +170,7 @@ def log_start(position: int, check: Callable[[], None], outcome: Outcome) -> Wri
 
 
 def seal(outcome: Outcome) -> WriteProposal:
-    """Build a write request that begins a new segment, on every replica."""
+    """Build a proposal that begins a new segment, on every replica."""
 
     def draft(staging: Staging) -> Draft:
         return records.seal(staging.now_ms, staging.epoch)

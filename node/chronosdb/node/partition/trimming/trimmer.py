@@ -468,7 +468,7 @@ class LogTrimmer:
         return max(self._log.spendable(emergency=False), left // 2)
 
     async def _write(self, proposal: Callable[[Outcome], Proposal]) -> None:
-        """Submit a write request and wait until it is committed."""
+        """Submit a proposal and wait until it is committed."""
         future = Future[ChronosError | None]()
         self._committer.submit(proposal(future.set))
         error = await future.get()

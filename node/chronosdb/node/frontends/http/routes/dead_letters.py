@@ -236,7 +236,8 @@ async def _change(
 ) -> Affected:
     """Pass the selected letters, page by page, to `change`, which returns how many it skipped."""
     call.require(Action.CHANGE, dead_letter_topic(topic))
-    partitions, result = await _partitions(call, topic), Affected()
+    partitions = await _partitions(call, topic)
+    result = Affected()
     began_ms, cursor = _continued(selection.cursor) if selection.cursor else (call.now_ms(), "")
     ids = None if selection.ids is None else frozenset(map(str, selection.ids))
     wanted = selection.selection(began_ms, ids)

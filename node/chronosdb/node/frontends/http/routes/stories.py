@@ -146,7 +146,8 @@ async def list_group_events(
 @routes.post(GROUP + "/retry")
 async def retry_now(call: Call, topic: Name, group: Name, body: RetrySelection) -> Affected:
     """Make waiting retries due now. Their attempt counts do not change."""
-    partitions, result = await call.partitions(Action.CHANGE, topic), Affected()
+    partitions = await call.partitions(Action.CHANGE, topic)
+    result = Affected()
     ids = None if body.ids is None else [check_message_id(str(one)) for one in body.ids]
 
     async def step(partition: int, position: int | None) -> int | None:
