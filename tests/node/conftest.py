@@ -6,6 +6,7 @@ import pytest
 import trio
 
 from chronosdb.node.runtime.clock import Clock
+from tests.support.blocking_reads import watch
 from tests.support.fixtures import fixture_of, parts_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import topic_broker
@@ -32,3 +33,12 @@ def steady(monkeypatch: pytest.MonkeyPatch) -> None:
         await trio.sleep_forever()
 
     monkeypatch.setattr(Clock, "watch", sleep)
+
+
+@pytest.fixture(autouse=True)
+def blocking_reads():
+    """Fail a test in which a node's event loop reads a view outside an attempt."""
+    with pytest.MonkeyPatch.context() as patch:
+        found = watch(patch)
+        yield found
+    assert not found, f"read through `Partition.read` or in a thread: {found}"
