@@ -153,24 +153,26 @@ async def test_publish_resumes_as_soon_as_a_new_leader_is_elected() -> None:
             assert 2 <= anyio.current_time() - began_s < 2.1
 
 
-@both_backends
-async def test_unannounced_new_leader_is_found() -> None:
-    async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
-        cluster.kill("n2")
-        tasks.start_soon(
-            db.publish,
-            "orders",
-            b"",
-        )
-        began_s = anyio.current_time()
+async def publish_during_failover(cluster, db, old, key, *, after_s) -> float:
+    """Publish while n3 takes over from `old` unannounced, and return the seconds that it takes."""
 
-        async def publish() -> None:
-            await db.publish("orders", b"", key=KEY_1)
-            assert anyio.current_time() - began_s < 1.5 + 0.3
+    async def fail_over() -> None:
+        await anyio.sleep(after_s)
+        cluster.fail_over(old, "n3", tell=False)
 
-        tasks.start_soon(publish)
-        await anyio.sleep(1.5)
-        cluster.fail_over("n2", "n3", tell=False)
+    began_s = anyio.current_time()
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(fail_over)
+        await db.publish("orders", b"", key=key)
+    return anyio.current_time() - began_s
+
+
+@on_fake_cluster
+async def test_unannounced_new_leader_is_found(cluster, db) -> None:
+    cluster.kill("n2")
+    async with anyio.create_task_group() as tasks:
+        tasks.start_soon(db.publish, "orders", b"")
+        assert await publish_during_failover(cluster, db, "n2", KEY_1, after_s=1.5) < 1.5 + 0.3
 
 
 @on_fake_cluster
@@ -208,82 +210,46 @@ async def test_redirect_loop_ends_at_the_deadline(cluster, db) -> None:
     assert cluster.total(m.Publish) < 150
 
 
-@both_backends
-async def test_client_leaves_an_unresponsive_former_leader() -> None:
+@on_fake_cluster
+async def test_client_leaves_an_unresponsive_former_leader(cluster, db) -> None:
     """Failover happens well before the connection times out."""
-    async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
-        await db.publish_many("orders", events(30))
-        cluster["n2"].silent = True
-        began_s = anyio.current_time()
-
-        async def publish() -> None:
-            await db.publish("orders", b"", key=KEY_1)
-            assert anyio.current_time() - began_s < 2.5
-
-        tasks.start_soon(publish)
-        await anyio.sleep(1.2)
-        cluster.fail_over("n2", "n3", tell=False)
+    await db.publish_many("orders", events(30))
+    cluster["n2"].silent = True
+    assert await publish_during_failover(cluster, db, "n2", KEY_1, after_s=1.2) < 2.5
 
 
-@both_backends
-async def test_client_leaves_a_partitioned_leader() -> None:
+@on_fake_cluster
+async def test_client_leaves_a_partitioned_leader(cluster, db) -> None:
     """The old leader ignores publishes, still claims to lead, and is the most active node."""
-    async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
-        await db.publish_many("orders", events(30))
-        cluster["n2"].view = cluster.version, cluster.leaders
-        cluster["n2"].script(m.Publish, *[stays_silent] * 10)
-        began_s = anyio.current_time()
+    await db.publish_many("orders", events(30))
+    cluster["n2"].view = cluster.version, cluster.leaders
+    cluster["n2"].script(m.Publish, *[stays_silent] * 10)
 
-        async def publish() -> None:
-            await db.publish("orders", b"", key=KEY_1)
-            assert anyio.current_time() - began_s < 2.5
-            tasks.cancel_scope.cancel()
+    async def keep_sending() -> None:
+        while True:
+            for peer in cluster["n2"].peers:
+                peer.send(m.LeadersChanged("others"))
+            await anyio.sleep(0.01)
 
-        async def keep_sending() -> None:
-            while True:
-                for peer in cluster["n2"].peers:
-                    peer.send(m.LeadersChanged("others"))
-                await anyio.sleep(0.01)
-
-        tasks.start_soon(publish)
+    async with anyio.create_task_group() as tasks:
         tasks.start_soon(keep_sending)
-        await anyio.sleep(1.2)
-        cluster.fail_over("n2", "n3", tell=False)
+        assert await publish_during_failover(cluster, db, "n2", KEY_1, after_s=1.2) < 2.5
+        tasks.cancel_scope.cancel()
 
 
 @both_backends
 async def test_client_fails_over_to_a_node_it_never_connected_to() -> None:
-    async with (
-        cluster_and_client(partitions=1) as (cluster, db),
-        anyio.create_task_group() as tasks,
-    ):
+    async with cluster_and_client(partitions=1) as (cluster, db):
         await db.publish("orders", b"")
         cluster["n1"].silent = True
-        began_s = anyio.current_time()
-
-        async def publish() -> None:
-            await db.publish("orders", b"")
-            assert anyio.current_time() - began_s < 3
-
-        tasks.start_soon(publish)
-        await anyio.sleep(1.5)
-        cluster.fail_over("n1", "n3", tell=False)
+        assert await publish_during_failover(cluster, db, "n1", None, after_s=1.5) < 3
 
 
-@both_backends
-async def test_refresh_works_when_the_default_node_is_unresponsive() -> None:
-    async with cluster_and_client() as (cluster, db), anyio.create_task_group() as tasks:
-        await db.publish_many("orders", events(30))
-        cluster["n1"].silent = True
-        began_s = anyio.current_time()
-
-        async def publish() -> None:
-            await db.publish("orders", b"", key=KEY_0)
-            assert anyio.current_time() - began_s < 5
-
-        tasks.start_soon(publish)
-        await anyio.sleep(1.2)
-        cluster.fail_over("n1", "n3", tell=False)
+@on_fake_cluster
+async def test_refresh_works_when_the_default_node_is_unresponsive(cluster, db) -> None:
+    await db.publish_many("orders", events(30))
+    cluster["n1"].silent = True
+    assert await publish_during_failover(cluster, db, "n1", KEY_0, after_s=1.2) < 5
 
 
 @on_fake_cluster

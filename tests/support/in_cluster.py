@@ -151,9 +151,16 @@ async def cluster(
 ) -> AsyncIterator[Cluster]:
     """Run a cluster of the named voters (three by default), and stop it cleanly on exit."""
     settings.setdefault("idle_timeout_ms", 24 * 3_600_000)
+    async with unstarted_cluster(*names, seed=seed, **settings) as nodes:
+        await nodes.start()
+        yield nodes
+
+
+@asynccontextmanager
+async def unstarted_cluster(*names: str, seed: int = 0, **settings: Any) -> AsyncIterator[Cluster]:
+    """Yield machines to prepare and start, and stop their nodes cleanly on exit."""
     schedule_by(seed)
     async with trio.open_nursery() as nursery:
-        one = Cluster(nursery, names or ("n1", "n2", "n3"), seed, settings)
-        await one.start()
-        yield one
-        await one.stop()
+        nodes = Cluster(nursery, names or ("n1", "n2", "n3"), seed, settings)
+        yield nodes
+        await nodes.stop()

@@ -12,9 +12,8 @@ from kio.serial import entity_reader
 
 from chronosdb.node.configuration.config import Address
 from chronosdb.node.frontends.kafka.schema import API_KEYS, schemas_of
-from tests.support.in_cluster import Cluster, Node
+from tests.support.in_cluster import Node, unstarted_cluster
 from tests.support.in_process import broker
-from tests.support.seeded_trio import schedule_by
 
 PORT = 9092
 LISTEN = Address("127.0.0.1", PORT)
@@ -136,13 +135,10 @@ async def kafka_broker(clock, *, partitions=1, **settings):
 @asynccontextmanager
 async def kafka_cluster(_clock, **settings):
     """Run three nodes with a topic "t" of three partitions."""
-    schedule_by(0)
-    async with trio.open_nursery() as nursery:
-        nodes = Cluster(nursery, ("n1", "n2", "n3"), 0, settings)
+    async with unstarted_cluster(**settings) as nodes:
         for name, node in nodes.nodes.items():
             node.settings["kafka_listen"] = Address(name, PORT)
         await nodes.start()
         await trio.sleep(2)
         await nodes.topic()
         yield nodes
-        await nodes.stop()

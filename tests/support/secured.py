@@ -5,9 +5,8 @@ from contextlib import asynccontextmanager
 import trio
 
 from chronosdb.node.api.access import Action
-from tests.support.in_cluster import Cluster
+from tests.support.in_cluster import unstarted_cluster
 from tests.support.in_process import broker
-from tests.support.seeded_trio import schedule_by
 
 ADMIN_TOKEN = "the-token-of-the-administrator"
 _VERBS = [action.value for action in Action if action is not Action.OPERATE]
@@ -42,9 +41,7 @@ async def secured_broker(clock, **settings):
 @asynccontextmanager
 async def secured_cluster(_clock):
     """Run three nodes with a topic "t"; yield them with the administrator's client."""
-    schedule_by(0)
-    async with trio.open_nursery() as nursery:
-        nodes = Cluster(nursery, ("n1", "n2", "n3"), 0, {})
+    async with unstarted_cluster() as nodes:
         for node in nodes.nodes.values():
             require_login(node)
         await nodes.start()
@@ -52,7 +49,6 @@ async def secured_cluster(_clock):
         async with nodes.library(token=ADMIN_TOKEN) as admin:
             await admin.create_topic("t", 3)
             yield nodes, admin
-        await nodes.stop()
 
 
 async def token_of(admin, name, *grants, **settings):

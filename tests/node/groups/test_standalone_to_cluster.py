@@ -7,8 +7,7 @@ import trio
 
 from chronosdb.client import Client, Conflict
 from chronosdb.node.configuration.config import Address
-from tests.support.in_cluster import Cluster
-from tests.support.seeded_trio import schedule_by
+from tests.support.in_cluster import Cluster, unstarted_cluster
 from tests.support.waiting import until
 
 PARTITIONS = 4
@@ -47,9 +46,7 @@ async def grow(nodes: Cluster, db: Client) -> None:
 
 
 async def test_an_existing_consumer_becomes_one_member_on_all_nodes(clock):  # noqa: ARG001
-    schedule_by(0)
-    async with trio.open_nursery() as nursery:
-        nodes = Cluster(nursery, ("n1", "n2", "n3"), 0, {"idle_timeout_ms": 24 * 3_600_000})
+    async with unstarted_cluster(idle_timeout_ms=24 * 3_600_000) as nodes:
         await start_standalone(nodes)
         async with nodes.library() as db:
             await db.create_topic("t", partitions=PARTITIONS)
@@ -64,13 +61,11 @@ async def test_an_existing_consumer_becomes_one_member_on_all_nodes(clock):  # n
                     await db.publish("t", b"", message_id=f"e{number}")
                     with trio.fail_after(2):
                         await (await anext(events)).ack()
-        await nodes.stop()
 
 
 async def test_creating_an_existing_standalone_topic_still_succeeds(clock):  # noqa: ARG001
     """Applications create their topics at every start, usually without a replication factor."""
-    async with trio.open_nursery() as nursery:
-        nodes = Cluster(nursery, ("n1",), 0, {})
+    async with unstarted_cluster("n1") as nodes:
         await start_standalone(nodes)
         async with nodes.library() as db:
             made = await db.create_topic("t", partitions=2, max_attempts=3)
@@ -82,4 +77,3 @@ async def test_creating_an_existing_standalone_topic_still_succeeds(clock):  # n
                 await db.create_topic("t", partitions=2)
             await db.cluster.set_replication("t", 1)
             await db.create_topic("t", partitions=2, max_attempts=3)
-        await nodes.stop()

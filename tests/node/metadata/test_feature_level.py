@@ -14,9 +14,8 @@ from chronosdb.raft import LATEST_LEVEL, PutClusterSettings, UpdateTopic
 from chronosdb.raft.machine.encoding import _OPS
 from chronosdb.raft.machine.features import COMMAND_LEVELS
 from chronosdb.wal import DataDir
-from tests.support.in_cluster import Cluster
+from tests.support.in_cluster import unstarted_cluster
 from tests.support.in_process import DATA_DIR, broker
-from tests.support.seeded_trio import schedule_by
 
 NAMES = ("n1", "n2", "n3")
 
@@ -40,9 +39,7 @@ def levels(nodes):
 
 @asynccontextmanager
 async def mixed(_clock, old, started=NAMES, level=0, **settings):
-    schedule_by(0)
-    async with trio.open_nursery() as nursery:
-        nodes = Cluster(nursery, NAMES, 0, settings)
+    async with unstarted_cluster(*NAMES, **settings) as nodes:
         for name in old:
             install(nodes[name], level)
         for name in started:
@@ -50,7 +47,6 @@ async def mixed(_clock, old, started=NAMES, level=0, **settings):
         for name in started:
             await nodes[name].settled()
         yield nodes
-        await nodes.stop()
 
 
 def test_a_new_command_or_argument_needs_a_level():

@@ -20,6 +20,7 @@ from tests.node.partition.support import (
     restart_and_wait,
     segments,
 )
+from tests.support.fixtures import fixture_of
 from tests.support.in_cluster import cluster
 from tests.support.in_process import START_MS, topic_broker
 from tests.support.partition_log import open_log
@@ -39,52 +40,50 @@ def on_disk(node, data):
     return any(data in node.disk.read_file(path) for path in node.disk.files())
 
 
-async def test_a_quiet_topic_loses_its_events_when_they_are_past_retention(clock):
-    async with topic_broker(clock, topic=SHORT, **LARGE) as (node, client):
-        await client.publish(event("a", None, SECRET))
-        await days(node, client, 2, per_day=0)
-        assert on_disk(node, SECRET)
-        await days(node, client, 2, per_day=0)
-        assert not on_disk(node, SECRET)
+topic_node = fixture_of(topic_broker, topic=SHORT, **LARGE)
 
 
-async def test_a_trickle_of_events_does_not_keep_the_old_ones(clock):
-    async with topic_broker(clock, topic=SHORT, **LARGE) as (node, client):
-        await days(node, client, 10, per_day=1)
-        assert 6 <= first_offset(node) <= 7
+async def test_a_quiet_topic_loses_its_events_when_they_are_past_retention(node, client):
+    await client.publish(event("a", None, SECRET))
+    await days(node, client, 2, per_day=0)
+    assert on_disk(node, SECRET)
+    await days(node, client, 2, per_day=0)
+    assert not on_disk(node, SECRET)
+
+
+async def test_a_trickle_of_events_does_not_keep_the_old_ones(node, client):
+    await days(node, client, 10, per_day=1)
+    assert 6 <= first_offset(node) <= 7
 
 
 @pytest.mark.parametrize("due_ms", [None, START_MS + 12 * DAY_MS], ids=["cancelled", "fired"])
-async def test_a_carried_event_is_deleted_after_it_ends_in_an_idle_log(clock, due_ms):
-    async with topic_broker(clock, topic=SHORT, **LARGE) as (node, client):
-        await client.publish(event("a", FAR_MS, SECRET))
-        await days(node, client, 10, per_day=0)
-        assert first_offset(node) == 1
-        assert on_disk(node, SECRET)
-        await change(client, "a", due_ms)
-        await days(node, client, 11, per_day=0)
-        assert not on_disk(node, SECRET)
+async def test_a_carried_event_is_deleted_after_it_ends_in_an_idle_log(node, client, due_ms):
+    await client.publish(event("a", FAR_MS, SECRET))
+    await days(node, client, 10, per_day=0)
+    assert first_offset(node) == 1
+    assert on_disk(node, SECRET)
+    await change(client, "a", due_ms)
+    await days(node, client, 11, per_day=0)
+    assert not on_disk(node, SECRET)
 
 
 @HOW
-async def test_an_idle_log_comes_to_rest(clock, how):
-    async with topic_broker(clock, topic=SHORT, **LARGE) as (node, client):
-        await client.publish(event("a", FAR_MS))
-        await days(node, client, 6, per_day=0)
-        await restart_and_wait(node, client, how)
-        end_lsn = open_log(node.disk).end_lsn
-        await days(node, client, 10, per_day=0)
-        assert (open_log(node.disk).end_lsn, segments(node)) == (end_lsn, 1)
-        assert (await client.get("a")).state == "pending"
+async def test_an_idle_log_comes_to_rest(node, client, how):
+    await client.publish(event("a", FAR_MS))
+    await days(node, client, 6, per_day=0)
+    await restart_and_wait(node, client, how)
+    end_lsn = open_log(node.disk).end_lsn
+    await days(node, client, 10, per_day=0)
+    assert (open_log(node.disk).end_lsn, segments(node)) == (end_lsn, 1)
+    assert (await client.get("a")).state == "pending"
 
 
-async def test_segments_do_not_pile_up_behind_a_pinned_one(clock):
-    async with topic_broker(clock, topic=SHORT, **LARGE) as (node, client):
-        await all_of(client, "forgotten")
-        await client.reconnect()
-        await days(node, client, 20, per_day=1)
-        assert first_offset(node) == 0
-        assert segments(node) <= 5
+async def test_segments_do_not_pile_up_behind_a_pinned_one(node, client):
+    await all_of(client, "forgotten")
+    await client.reconnect()
+    await days(node, client, 20, per_day=1)
+    assert first_offset(node) == 0
+    assert segments(node) <= 5
 
 
 async def test_a_size_limit_below_the_segment_size_applies(clock):

@@ -12,6 +12,7 @@ from chronosdb.wal import ViewsCorrupt
 from chronosdb.wal.scrub import STEP_BYTES
 from chronosdb.wire.errors import ChronosError
 from tests.node.scrub.support import EVENTS, SCRUB, corruption, fill, progress, segments
+from tests.support.fixtures import fixture_of
 from tests.support.in_process import DATA_DIR, broker
 from tests.support.waiting import until
 
@@ -30,30 +31,31 @@ def watch_reads(node):
     return reads
 
 
-async def test_corruption_is_logged_once_and_reported_until_it_is_gone(autojump_clock, caplog):
-    async with broker(autojump_clock, **SCRUB) as node, node.library() as db:
-        await fill(db)
-        for path in segments(node)[:2]:
-            node.disk.damage(path, 5000, b"y")
-        await trio.sleep(5)
-        await node.restart()
-        [problem] = await corruption(db)
-        assert "t/0 (partitions/1-0) is corrupt" in problem.message
-        assert caplog.text.count("no replica could repair it") == 2
-        for path in segments(node)[:2]:
-            node.disk.damage(path, 5000, b"x")
-        await trio.sleep(3)
-        assert await corruption(db) == []
+node = fixture_of(broker, **SCRUB)
 
 
-async def test_a_deleted_segment_is_reported_until_its_topic_is_deleted(autojump_clock):
-    async with broker(autojump_clock, **SCRUB) as node, node.library() as db:
-        await fill(db)
-        await node.restart()
-        node.disk.unlink(segments(node)[1])
-        await until(lambda: progress(node).corrupt)
-        await db.delete_topic("t")
-        await until(lambda: not progress(node).corrupt)
+async def test_corruption_is_logged_once_and_reported_until_it_is_gone(node, db, caplog):
+    await fill(db)
+    for path in segments(node)[:2]:
+        node.disk.damage(path, 5000, b"y")
+    await trio.sleep(5)
+    await node.restart()
+    [problem] = await corruption(db)
+    assert "t/0 (partitions/1-0) is corrupt" in problem.message
+    assert caplog.text.count("no replica could repair it") == 2
+    for path in segments(node)[:2]:
+        node.disk.damage(path, 5000, b"x")
+    await trio.sleep(3)
+    assert await corruption(db) == []
+
+
+async def test_a_deleted_segment_is_reported_until_its_topic_is_deleted(node, db):
+    await fill(db)
+    await node.restart()
+    node.disk.unlink(segments(node)[1])
+    await until(lambda: progress(node).corrupt)
+    await db.delete_topic("t")
+    await until(lambda: not progress(node).corrupt)
 
 
 async def test_corruption_that_a_client_meets_is_reported_before_the_next_pass(autojump_clock):
@@ -68,12 +70,11 @@ async def test_corruption_that_a_client_meets_is_reported_before_the_next_pass(a
         assert await corruption(db)
 
 
-async def test_a_corrupt_segment_header_is_restored_without_a_replica(autojump_clock):
-    async with broker(autojump_clock, **SCRUB) as node, node.library() as db:
-        await fill(db)
-        node.disk.flip_bit(segments(node)[1], 20)
-        await trio.sleep(3)
-        assert not node.disk.has_media_errors(segments(node)[1])
+async def test_a_corrupt_segment_header_is_restored_without_a_replica(node, db):
+    await fill(db)
+    node.disk.flip_bit(segments(node)[1], 20)
+    await trio.sleep(3)
+    assert not node.disk.has_media_errors(segments(node)[1])
 
 
 @pytest.mark.parametrize(("code", "times"), [(errno.EIO, 1), (errno.EMFILE, 5)])
@@ -111,41 +112,36 @@ async def test_a_pass_keeps_to_its_rate_and_resumes_after_a_power_cut(autojump_c
     "saved",
     [b"\xff", b'{"logs":{"partition":[1,0],"lsn":777}}', b'{"logs":{"started_ms":9000000000000}}'],
 )
-async def test_wrong_saved_progress_neither_stops_the_scrub_nor_alarms(
-    autojump_clock, caplog, saved
-):
-    async with broker(autojump_clock, **SCRUB) as node, node.library() as db:
-        await fill(db)
-        node.disk.write_file_atomic(f"{DATA_DIR}/scrub", saved)
-        await node.restart()
-        await until(lambda: progress(node).logs.completed_ms)
-        assert "repair" not in caplog.text
+async def test_wrong_saved_progress_neither_stops_the_scrub_nor_alarms(node, db, caplog, saved):
+    await fill(db)
+    node.disk.write_file_atomic(f"{DATA_DIR}/scrub", saved)
+    await node.restart()
+    await until(lambda: progress(node).logs.completed_ms)
+    assert "repair" not in caplog.text
 
 
-async def test_the_scrub_goes_on_with_a_full_disk(autojump_clock):
-    async with broker(autojump_clock, **SCRUB) as node, node.library() as db:
-        await fill(db)
-        node.disk.capacity = node.disk.used_bytes
-        await trio.sleep(3)
-        node.disk.flip_bit(segments(node)[0], 9000)
-        await trio.sleep(3)
-        assert await corruption(db)
+async def test_the_scrub_goes_on_with_a_full_disk(node, db):
+    await fill(db)
+    node.disk.capacity = node.disk.used_bytes
+    await trio.sleep(3)
+    node.disk.flip_bit(segments(node)[0], 9000)
+    await trio.sleep(3)
+    assert await corruption(db)
 
 
-async def test_a_lost_timer_ends_in_a_rebuild_of_the_views(autojump_clock):
-    async with broker(autojump_clock, **SCRUB) as node, node.library() as db:
-        await fill(db)
-        await node.restart()
-        rows = [key for key, _ in node.views.store.scan() if b"timer:row:" in key]
-        node.views.store.write((), [rows[7]])
-        await until(lambda: node.died)
-        [error] = await node.failure()
-        assert isinstance(error, ViewsCorrupt)
-        assert "1 pending events have no timer" in str(error)
-        await node.start()
-        await trio.sleep(3)
-        assert len([event async for event in db.pending("t")]) == EVENTS
-        assert progress(node).timer_mismatches == 1
+async def test_a_lost_timer_ends_in_a_rebuild_of_the_views(node, db):
+    await fill(db)
+    await node.restart()
+    rows = [key for key, _ in node.views.store.scan() if b"timer:row:" in key]
+    node.views.store.write((), [rows[7]])
+    await until(lambda: node.died)
+    [error] = await node.failure()
+    assert isinstance(error, ViewsCorrupt)
+    assert "1 pending events have no timer" in str(error)
+    await node.start()
+    await trio.sleep(3)
+    assert len([event async for event in db.pending("t")]) == EVENTS
+    assert progress(node).timer_mismatches == 1
 
 
 async def test_timers_that_change_during_the_check_are_not_lost(autojump_clock):

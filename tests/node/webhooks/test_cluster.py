@@ -9,16 +9,13 @@ import trio
 
 from chronosdb.client import Conflict, Event
 from tests.support.http_api import Api
-from tests.support.in_cluster import Cluster
-from tests.support.seeded_trio import schedule_by
+from tests.support.in_cluster import unstarted_cluster
 from tests.support.webhooks import ADDRESS, ALLOW, URL, after, hang, internet, letters, publish
 
 
 @asynccontextmanager
 async def hooked_cluster(_clock, seed=0, level=None):
-    schedule_by(seed)
-    async with internet() as net, trio.open_nursery() as nursery:
-        nodes = Cluster(nursery, ("n1", "n2", "n3"), seed, ALLOW)
+    async with internet() as net, unstarted_cluster(seed=seed, **ALLOW) as nodes:
         net.attach(*nodes.nodes.values())
         for node in nodes.nodes.values() if level else ():
             node.environment = lambda b=node.environment: replace(b(), supported_level=level)
@@ -27,7 +24,6 @@ async def hooked_cluster(_clock, seed=0, level=None):
         await nodes.topic("t", 3)
         async with nodes.library(timeout_s=30) as db:
             yield nodes, db, net
-        await nodes.stop()
 
 
 @pytest.mark.soak
