@@ -513,6 +513,15 @@ def test_a_bad_schedule_fails_the_check(bare, entry, text):
     assert text in error.msg
 
 
+@pytest.mark.usefixtures("jobs")
+def test_the_check_warns_of_a_schedule_whose_task_cannot_take_its_arguments(bare):
+    entry = {"task": "tests.contrib.django_jobs.flaky", "every": 5}
+    with bare.configured(schedules={"good": {**entry, "args": [1]}, "bad": entry}) as site:
+        [warning] = site.backend.check()
+    assert warning.id == "chronosdb.W003"
+    assert "['bad']: each run would fail: missing a required argument: 'failures'" in warning.msg
+
+
 def test_a_star_stands_for_all_queues_even_if_the_setting_lists_none(jobs, site):
     command = import_module("chronosdb.contrib.django.management.commands.chronos_worker")
     assert command._queues(site.backend, ["*"]) == ["default", "mail: é"]
