@@ -10,7 +10,6 @@ from __future__ import annotations
 import errno
 import threading
 from collections.abc import Callable
-from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, Final, TypeVar, TypeVarTuple, final
@@ -19,6 +18,7 @@ import trio
 
 from chronosdb.node.runtime.loop_reads import ReadNeeded
 from chronosdb.testing.memory_disk import PowerCut
+from chronosdb.testing.threads import report_later, report_now
 from tests.simulation.leaping_clock import sleep
 
 T = TypeVar("T")
@@ -46,6 +46,7 @@ class SteppedThreads:
         self.stall_s: Callable[[], float] = float
         self.has_async_fsync = True
         self._killed = False
+        self._commit = trio.CancelScope()
         #: The running worker, or None while the event loop runs.
         self._current: _Worker | None = None
         self._idle: list[_Worker] = []
@@ -78,27 +79,19 @@ class SteppedThreads:
         self._need_process()
         return function(*args)
 
-    def run_briefly(self, function):
-        if not self._is_instant():
-            return partial(self.run, function)
+    def start_commit(self, write, done, *, block):
         self._need_process()
-        return function()
+        if block and self._is_instant():
+            report_now(write, done)
+        else:
+            self._commit = report_later(partial(self.run, write), done)
 
     def can_start_sync(self) -> bool:
         return self.has_async_fsync
 
     def start_sync(self, file, done) -> bool:
         """Sync a file in a task that, like the kernel's worker, the node cannot cancel."""
-
-        async def sync() -> None:
-            try:
-                await self.run_urgent(file.fdatasync)
-            except OSError as error:
-                done(error)
-            else:
-                done(None)
-
-        trio.lowlevel.spawn_system_task(sync, context=copy_context())
+        report_later(partial(self.run_urgent, file.fdatasync), done)
         return True
 
     def read_briefly(self, read: Callable[[], None]) -> None:
@@ -130,6 +123,7 @@ class SteppedThreads:
             worker.end()
             scope.shield = False
         self._busy.clear()
+        self._commit.cancel()
         self.close()
 
     @property

@@ -2,17 +2,20 @@
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
 from functools import partial
 from typing import TypeVar, TypeVarTuple, final
 
 import trio
 from typing_extensions import override
 
-from chronosdb.node.runtime.async_fsync import OnSynced
+from chronosdb.node.runtime.async_fsync import OnEnded
 from chronosdb.node.runtime.environment import Threads
 from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.testing.memory_disk import PowerCut
 from chronosdb.wal.disk import File
 
 T = TypeVar("T")
@@ -34,6 +37,7 @@ class InlineThreads(Threads):
         self.delay_s: Callable[[], float] = float
         self._held: dict[str, trio.Event] = {}
         self._running: set[trio.CancelScope] = set()
+        self._commit = trio.CancelScope()
 
     @override
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
@@ -52,24 +56,19 @@ class InlineThreads(Threads):
         return result
 
     @override
-    def run_briefly(self, function: Callable[[], None]) -> Callable[[], Awaitable[None]] | None:
+    def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:
         if self._held or self.delay_s is not float:
-            return partial(self.run, function)
-        function()
-        return None
+            self._commit = report_later(partial(self.run, write), done)
+        else:
+            report_now(write, done)
 
     @override
     def can_start_sync(self) -> bool:
         return self.has_async_fsync and not self._held and self.delay_s is float
 
     @override
-    def start_sync(self, file: File, done: OnSynced) -> bool:
-        try:
-            file.fdatasync()
-        except OSError as error:
-            done(error)
-        else:
-            done(None)
+    def start_sync(self, file: File, done: OnEnded) -> bool:
+        report_now(file.fdatasync, done)
         return True
 
     @override
@@ -105,8 +104,36 @@ class InlineThreads(Threads):
         """Simulate the death of the process: stop shielding running jobs from cancellation."""
         for scope in self._running:
             scope.shield = False
+        self._commit.cancel()
 
     async def _pause(self) -> None:
         delay_s = self.delay_s()
         if delay_s:
             await trio.sleep(delay_s)
+
+
+def report_now(work: Callable[[], None], done: OnEnded) -> None:
+    """Do `work`, and pass its error or None to `done`."""
+    try:
+        work()
+    except Exception as error:  # noqa: BLE001 - the receiver raises it
+        done(error)
+    else:
+        done(None)
+
+
+def report_later(work: Callable[[], Awaitable[None]], done: OnEnded) -> trio.CancelScope:
+    """Do the same in a task that, like a thread, the node cannot cancel. Return its scope."""
+    scope = trio.CancelScope()
+
+    async def run() -> None:
+        try:
+            with scope:
+                await work()
+        except Exception as error:  # noqa: BLE001 - the receiver raises it
+            done(error)
+        else:
+            done(PowerCut(errno.EIO, "the process is gone") if scope.cancel_called else None)
+
+    trio.lowlevel.spawn_system_task(run, context=copy_context())
+    return scope

@@ -199,7 +199,12 @@ async def test_a_failed_commit_releases_its_logs(clock):
 
 async def test_the_event_loop_blocks_for_commits_only_while_they_are_quick(clock, monkeypatch):
     blocked = []
-    monkeypatch.setattr(InlineThreads, "run_briefly", lambda _, write: blocked.append(write()))
+
+    def start_commit(_, write, done, *, block):
+        blocked.append(block)
+        done(write())
+
+    monkeypatch.setattr(InlineThreads, "start_commit", start_commit)
     async with topic_broker(clock) as (node, client):
 
         async def blocked_of_20(fsync_s):
@@ -207,7 +212,7 @@ async def test_the_event_loop_blocks_for_commits_only_while_they_are_quick(clock
             blocked.clear()
             for _ in range(20):
                 await client.publish(event(f"e{client.number()}"))
-            return len(blocked)
+            return sum(blocked)
 
         await blocked_of_20(0)
         assert [await blocked_of_20(s) for s in (0, 0.002, 0.002, 0)] == [20, 8, 0, 19]

@@ -11,6 +11,7 @@ import pytest
 import trio
 from trio.testing import wait_all_tasks_blocked
 
+from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.threads import _THREADS, WorkerThreads
 
 #: Timeout that turns a hang into a failure.
@@ -145,17 +146,21 @@ def test_an_idle_thread_keeps_nothing_alive() -> None:
     in_trio(scenario)
 
 
-async def test_a_brief_call_that_hangs_is_completed_by_a_task():
-    released, results = threading.Event(), []
-    completion = WorkerThreads().run_briefly(lambda: results.append(released.wait(WAIT_S)))
-    assert not results
+async def test_a_commit_that_hangs_is_reported_when_it_ends():
+    released, ended = threading.Event(), Future()
+    WorkerThreads().start_commit(lambda: released.wait(WAIT_S), ended.set, block=True)
+    assert not ended.is_set
     released.set()
-    await completion()
-    assert results == [True]
+    assert await ended.get() is None
 
 
-@pytest.mark.parametrize("block_ms", [0, 1000 * WAIT_S])
-async def test_a_brief_call_raises_its_error(monkeypatch, block_ms):
-    monkeypatch.setattr("chronosdb.node.runtime.threads._COMMIT_MS", block_ms)
-    with pytest.raises(ZeroDivisionError):
-        await WorkerThreads().run_briefly(lambda: 1 / 0)()
+@pytest.mark.parametrize("block", [False, True])
+async def test_a_commit_reports_its_error(monkeypatch, block):
+    monkeypatch.setattr("chronosdb.node.runtime.threads._COMMIT_MS", 1000 * WAIT_S)
+    errors, ended = [], trio.Event()
+    WorkerThreads().start_commit(
+        lambda: 1 / 0, lambda error: (errors.append(error), ended.set()), block=block
+    )
+    assert ended.is_set() == block
+    await ended.wait()
+    assert [type(error) for error in errors] == [ZeroDivisionError]

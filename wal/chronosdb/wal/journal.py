@@ -43,8 +43,9 @@ _OVERHEAD: Final = HEADER_BYTES + ENTRY.size + 255
 class Journal:
     """The journal's writer.
 
-    One thread at a time may use it, except for `void`. Nothing may be staged during a commit,
-    `reserve`, `seal`, `drop_before` and `clear`.
+    One thread at a time may use it, with two exceptions: any may call `void`, and after `cut`, one
+    may stage entries while another commits. Nothing may be staged during `reserve`, `seal`,
+    `drop_before` and `clear`.
     """
 
     def __init__(
@@ -80,6 +81,9 @@ class Journal:
         self.nbytes = 0
         self._buffers: list[bytes] = []
         self._ends: list[tuple[Log, int]] = []
+        # The commit under way: where its entries end, and its record until that is written.
+        self._committing: list[tuple[Log, int]] = []
+        self._unwritten: Draft | None = None
         # Invariant: allocated bytes that no staged entry needs, so no commit finds the disk full.
         self._room = 0
         self._ahead = _AHEAD_MIN
@@ -116,30 +120,40 @@ class Journal:
             self._add(log, records[0].lsn, raw, committed_lsn)
         return records
 
+    def cut(self) -> None:
+        """Make the staged entries a commit, unless one is under way. Later ones form the next."""
+        if not self._committing:
+            self._unwritten = Draft(ENTRIES_KIND, 0, self._buffers, len(self._ends))
+            self._committing = self._ends
+            self._buffers = []
+            self._ends = []
+
     def commit(self) -> None:
-        """Write the staged entries unless `begin_commit` has, and sync them. May raise LogFailed."""
+        """Write a commit unless `begin_commit` has, and sync it. May raise LogFailed."""
         assert self._log is not None
-        if self._buffers:
+        if self._unwritten is not None or (self._ends and not self._committing):
             self.begin_commit()
         self._log.sync()
         self._confirm()
 
     def begin_commit(self) -> File:
-        """Write the staged entries, and return the file for the caller to sync."""
-        assert self._log is not None
-        buffers, self._buffers = self._buffers, []
-        return self._log.begin_commit(Draft(ENTRIES_KIND, 0, buffers, len(self._ends)))
+        """Write a commit, and return the file for the caller to sync."""
+        self.cut()
+        draft = self._unwritten
+        assert self._log is not None and draft is not None  # noqa: PT018
+        self._unwritten = None
+        return self._log.begin_commit(draft)
 
-    def end_commit(self, error: OSError | None) -> None:
+    def end_commit(self, error: BaseException | None) -> None:
         """Take the outcome of the caller's fdatasync. Raise LogFailed if that is an error."""
         assert self._log is not None
         self._log.end_commit(error)
         self._confirm()
 
     def _confirm(self) -> None:
-        for log, end_lsn in self._ends:
+        for log, end_lsn in self._committing:
             log.confirm(end_lsn)
-        self._ends = []
+        self._committing = []
 
     def reserve(self) -> None:
         """Allocate space for the next commits. Does blocking I/O.

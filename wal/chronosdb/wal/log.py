@@ -323,7 +323,7 @@ class Log(ReadableLog):
         self._write(segment, *encode_group((draft,), self._reader.view.tail, self._synced_lsn))
         return segment.opened()
 
-    def end_commit(self, error: OSError | None) -> None:
+    def end_commit(self, error: BaseException | None) -> None:
         """Take the outcome of the caller's fdatasync as that of `sync`. May raise LogFailed."""
         end_lsn = self.end_lsn
         if error is not None:

@@ -16,8 +16,8 @@ from typing import Final, TypeAlias, final
 
 from chronosdb.node.runtime.poller import Poller
 
-#: Receives the error of a sync that has ended, or None. It must not raise.
-OnSynced: TypeAlias = Callable[[OSError | None], None]
+#: Receives the error of a sync or commit that has ended, or None. It must not raise.
+OnEnded: TypeAlias = Callable[[BaseException | None], None]
 
 #: The numbers of io_setup, io_submit and io_getevents. The C library has no wrappers.
 _SYSCALLS: Final = {"x86_64": (206, 209, 208), "aarch64": (0, 2, 4)}
@@ -51,11 +51,11 @@ class AsyncFsync:
         # A filter that forbade only this call would otherwise hide the result of a sync.
         if self._syscall(*self._get_event) != 0:
             raise _last_error("io_getevents")
-        self._done: OnSynced | None = None
+        self._done: OnEnded | None = None
         self._ended_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
         poller.add(self._ended_fd, self._ended, edge_triggered=True)
 
-    def start(self, fd: int, done: OnSynced) -> None:
+    def start(self, fd: int, done: OnEnded) -> None:
         """Begin to sync a file. Raise OSError if the kernel refuses, in which case nothing began."""
         assert self._done is None
         _REQUEST.pack_into(self._request, 0, _IOCB_CMD_FDSYNC, fd, _IOCB_FLAG_RESFD, self._ended_fd)

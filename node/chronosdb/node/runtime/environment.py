@@ -10,7 +10,7 @@ import faulthandler
 import logging
 import random
 import socket
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -21,7 +21,7 @@ import trio
 from typing_extensions import override
 
 from chronosdb import wal
-from chronosdb.node.runtime.async_fsync import OnSynced
+from chronosdb.node.runtime.async_fsync import OnEnded
 from chronosdb.node.runtime.clock import Clock, system_clock
 from chronosdb.node.runtime.disk_watch import DiskWatch, WatchedDisk
 from chronosdb.node.runtime.streams import Stream, TcpListener, TcpStream, open_listeners
@@ -53,10 +53,10 @@ class Threads(Protocol):
         """Run `function` as `run` does, but ahead of the calls that wait for a thread."""
         ...
 
-    def run_briefly(self, function: Callable[[], None]) -> Callable[[], Awaitable[None]] | None:
-        """Run `function` as `run_urgent` does, and block the event loop for a few ms at most.
+    def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:
+        """Run `write` in a thread, one at a time, and then call `done` on the event loop.
 
-        Return None if it has ended, or else its completion, which the caller must await.
+        With `block`, the event loop stands still for a few ms, or until `done` has been called.
         """
         ...
 
@@ -64,7 +64,7 @@ class Threads(Protocol):
         """Tell whether a file can be synced without a thread."""
         ...
 
-    def start_sync(self, file: File, done: OnSynced) -> bool:
+    def start_sync(self, file: File, done: OnEnded) -> bool:
         """Begin an fdatasync without a thread, one at a time. Return False if none began."""
         ...
 

@@ -12,15 +12,16 @@ import queue
 import select
 import sys
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
 
 import trio
 
-from chronosdb.node.runtime.async_fsync import AsyncFsync, OnSynced
+from chronosdb.node.runtime.async_fsync import AsyncFsync, OnEnded
 from chronosdb.node.runtime.driver import current_driver
 from chronosdb.node.runtime.loop_reads import ReadNeeded
+from chronosdb.node.runtime.poller import current_poller
 from chronosdb.wal.disk import File
 
 logger = logging.getLogger(__name__)
@@ -69,6 +70,9 @@ class WorkerThreads:
         self._is_reader_awaited = False
         #: Gives the tasks that wait for a read their turns.
         self._waiting_reads = trio.Lock()
+        #: The thread for commits, and the commit under way.
+        self._committer: _Worker | None = None
+        self._commit: tuple[_Call, OnEnded] | None = None
 
     async def run(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Run `function(*args)` in a thread and wait for it to finish, even if cancelled."""
@@ -86,26 +90,32 @@ class WorkerThreads:
         """Run `function(*args)` in a thread beyond the limit. Only a few tasks may do this."""
         return await self._run(function, args)
 
-    def run_briefly(self, function: Callable[[], None]) -> Callable[[], Awaitable[None]] | None:
-        """Run `function` in a thread, and block for it briefly; see `Threads.run_briefly`."""
-        worker = self._idle.pop() if self._idle else _Worker()
-        worker.start(call := _Call(function, ()))
-        if not worker.has_ended(_COMMIT_MS):
-            return partial(self._complete, worker, call)
-        self._idle.append(worker)
-        call.outcome()
-        return None
+    def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:
+        """Run `write` in a thread of its own; see `Threads.start_commit`."""
+        if self._committer is None:
+            self._committer = _Worker()
+            current_poller().add(self._committer.ended_fd, self._report, edge_triggered=False)
+        assert self._commit is None
+        call = _Call(write, ())
+        self._commit = call, done
+        self._committer.start(call)
+        if block:
+            self._report(_COMMIT_MS)
 
-    async def _complete(self, worker: _Worker, call: _Call) -> None:
-        await worker.wait()
-        self._idle.append(worker)
-        call.outcome()
+    def _report(self, block_ms: int = 0) -> bool:
+        """Report the end of the commit, if it ends within `block_ms`."""
+        assert self._committer is not None
+        if self._commit is not None and self._committer.has_ended(block_ms):
+            call, done = self._commit
+            self._commit = None
+            done(call.error)
+        return True
 
     def can_start_sync(self) -> bool:
         """Tell whether the kernel syncs files asynchronously."""
         return self._kernel is not None
 
-    def start_sync(self, file: File, done: OnSynced) -> bool:
+    def start_sync(self, file: File, done: OnEnded) -> bool:
         """Have the kernel sync a file. If it refuses, return False, and never ask it again."""
         assert self._kernel is not None
         try:
@@ -176,13 +186,13 @@ class WorkerThreads:
 class _Call:
     """A function call and its outcome."""
 
-    __slots__ = ("_args", "_error", "_function", "_result", "is_started")
+    __slots__ = ("_args", "_function", "_result", "error", "is_started")
 
     def __init__(self, function: Callable[..., Any], args: tuple[Any, ...]) -> None:
         self._function = function
         self._args = args
         self._result: Any = None
-        self._error: BaseException | None = None
+        self.error: BaseException | None = None
         self.is_started = False
 
     def run(self) -> None:
@@ -190,12 +200,12 @@ class _Call:
         try:
             self._result = self._function(*self._args)
         except BaseException as error:  # noqa: BLE001 - re-raised in the waiting task
-            self._error = error
+            self.error = error
 
     def outcome(self) -> Any:
         """Return the function's result, or raise its exception."""
-        if self._error is not None:
-            raise self._error
+        if self.error is not None:
+            raise self.error
         return self._result
 
 

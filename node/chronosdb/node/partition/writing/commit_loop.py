@@ -1,11 +1,9 @@
 """The commit loop: commits for all of a node's partitions, as leader or follower.
 
 In each turn, the partitions that have work decide their next records and stage them. The journal
-then makes all of those durable with one write and one fsync. Requests that arrive meanwhile form
-the next turn, so the cost of a commit is shared more widely as the load grows.
-
-A thread writes and syncs, because either call can hang. With `async_fsync`, and while the disk shows
-that it works, the event loop writes to the page cache itself and the kernel syncs the file.
+then makes all of those durable with one write and one fsync. During that fsync, the other
+partitions stage the next commit, which begins before the last one is applied. So neither the disk
+nor the CPU waits for the other, and the cost of a commit is shared more widely as the load grows.
 
 Each log's `LogWriter` decides which records go this way.
 """
@@ -17,13 +15,13 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
-from typing import Final, TypeVar, final
+from typing import Final, TypeAlias, TypeVar, final
 
 import trio
 
 from chronosdb.node.partition.writing.closing import Closing
 from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
-from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.partition.writing.journal_writer import IDLE, JournalWriter
 from chronosdb.node.partition.writing.lateness import Lateness
 from chronosdb.node.runtime.agenda import Agenda, Work
 from chronosdb.node.runtime.environment import Environment
@@ -34,21 +32,13 @@ from chronosdb.wal import DiskFull, Journal, Log, Point
 from chronosdb.wal.journal import JOURNAL_BYTES_MAX
 
 T = TypeVar("T")
+#: A log's part in a commit: its lock, which is held, and the callback for the fsync.
+_Entry: TypeAlias = tuple[LogLock, Work]
 
 #: The logs are synced and the journal is trimmed at this size, or this long after its first entry.
 _TRIM_BYTES: Final = 16 * 1024 * 1024
 _TRIM_S: Final = 30.0
 _FULL_DISK_PAUSE_S: Final = 1.0
-#: Even a write to the page cache blocks once the file system's own journal waits for a hung disk.
-#: The event loop therefore writes only this soon after an fsync has returned.
-_TRUST_S: Final = 0.25
-#: If a write blocks it for this long all the same, it makes none for `_DISTRUST_S`.
-_STALL_S: Final = 0.1
-_DISTRUST_S: Final = 60.0
-#: Blocking for a thread's quick commit is cheaper than competing with it for the GIL. The event
-#: loop does so until this many commits in a row were not quick.
-_QUICK_S: Final = 0.001
-_SLOW_COMMITS: Final = 8
 
 
 @final
@@ -58,9 +48,8 @@ class CommitLoop:
     def __init__(self, env: Environment, counters: DiskCounters) -> None:
         self._threads = env.threads
         self._clock = env.clock
-        self._watch = env.disk_watch
         self._wake = Signal()
-        #: Work that may stage records. It runs when the previous turn's records are durable.
+        #: Work that may stage records.
         self.writers = Agenda(env.clock, self._wake)
         #: Work that never waits for the disk, such as deliveries and requests to followers.
         self.senders = Agenda(env.clock, self._wake)
@@ -69,7 +58,7 @@ class CommitLoop:
         self.closing = Closing()
         #: When firings or deliveries waited too long for their turns and commits.
         self.lateness = Lateness()
-        self._disk = DiskMonitor("the journal", counters)
+        self._writer = JournalWriter(env, counters, self._wake)
         self._journal: Journal | None = None
         self._is_allowed: Callable[[], bool] = lambda: False
         #: Why the journal takes no entries in this turn; None if it does.
@@ -77,8 +66,9 @@ class CommitLoop:
         #: Whether a write was turned away, which makes it worth preparing the journal.
         self._is_wanted = False
         self._reserve_after_s = -inf
-        #: This turn's logs: the lock that is held for each, and the callback for its fsync.
-        self._staged: list[tuple[LogLock, Work]] = []
+        #: The logs of the next commit, and those of the commit under way.
+        self._staged: list[_Entry] = []
+        self._committing: list[_Entry] = []
         #: The logs with entries in the journal's last segment.
         self._unflushed: dict[Log, LogLock] = {}
         #: The logs with entries in its earlier segments. Each stays here until it is synced.
@@ -90,20 +80,10 @@ class CommitLoop:
         self._trimming = trio.Lock()
         #: Set when the next trim to begin has ended.
         self._trimmed = trio.Event()
-        #: Blocking work on the journal. The loop's task does it while the kernel syncs nothing.
-        #: Invariant: writers get no turn while there is any, or while anything is staged.
+        #: Blocking work on the journal, which the loop's task does once all that is staged is
+        #: committed. Invariant: writers get no turn while there is any.
         self._jobs: deque[Callable[[], Awaitable[None]]] = deque()
         self._has_job = Signal()
-        #: When the commit began that the kernel is syncing.
-        self._syncing_since_s: float | None = None
-        #: The end of the commit under way, for the next turn, once its fsync has returned.
-        self._ending: Work | None = None
-        #: Completes a thread's commit. None once a job awaits it.
-        self._completion: Callable[[], Awaitable[None]] | None = None
-        #: The duration of the last commit, and how many in a row were not quick.
-        self._took_s = 0.0
-        self._slow_commits = 0
-        self._distrusted_until_s = self._synced_s = -inf
 
     def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
         """Commit through `journal` whenever `is_allowed` returns True."""
@@ -157,11 +137,9 @@ class CommitLoop:
                 nursery.start_soon(self._keep_trimmed)
                 await self._clock.drive(self._turn, self._wake)
         finally:
-            try:
-                await self._complete_commit()  # A thread may still be using the logs.
-            finally:
-                for lock, _ in self._staged:
-                    lock.release()
+            await self._writer.wait_for_thread()  # It may still be using the logs.
+            for lock, _ in (*self._committing, *self._staged):
+                lock.release()
 
     async def close(self) -> None:
         """Stop using the journal, sync its logs and delete it."""
@@ -173,86 +151,43 @@ class CommitLoop:
         """Do the work that is due, and return when there will be more."""
         writers, senders, now_ms = self.writers, self.senders, self._clock.now_ms()
         self._send(now_ms)
-        if writers.due_ms <= now_ms and not (self._staged or self._jobs):
+        if writers.due_ms <= now_ms and not self._jobs:
             writers.run_turn(now_ms)
             self._send(now_ms)  # Followers get the records before this node's own fsync begins.
-            if self._staged:
+            if self._staged and self._writer.phase is IDLE:
                 self._begin_commit()
-                if self._ending is not None:
+                if self._writer.has_ended:
                     self._send(now_ms)
-        if writers.due_ms <= now_ms and (self._staged or self._jobs):
-            return senders.due_ms
-        return min(writers.due_ms, senders.due_ms)
+        return senders.due_ms if self._jobs else min(writers.due_ms, senders.due_ms)
 
     def _send(self, now_ms: int) -> None:
         """End a commit whose fsync has returned, and give the senders a turn."""
-        if (ending := self._ending) is not None:
-            self._ending = None
-            ending()
+        while self._writer.has_ended:
+            self._end_commit()
         if self.senders.due_ms <= now_ms:
             self.senders.run_turn(now_ms)
-        if self._is_wanted and not (self._staged or self._jobs):
+        if self._is_wanted and not self._jobs:
             self._prepare()
 
     def _begin_commit(self) -> None:
-        """Begin to make the staged records durable."""
         assert self._journal is not None
-        began_s = self._clock.now_s()
-        if (
-            self._threads.can_start_sync()
-            and self._distrusted_until_s <= began_s < self._synced_s + _TRUST_S
-        ):
-            file = self._journal.begin_commit()
-            if (written_s := self._clock.now_s()) - began_s > _STALL_S:
-                self._distrusted_until_s = written_s + _DISTRUST_S
-            if self._threads.start_sync(file, self._synced):
-                self._syncing_since_s = began_s
-                self._watch.begin_sync(began_s)
-                return
-        if self._slow_commits < _SLOW_COMMITS:
-            self._completion = self._threads.run_briefly(self._write)
-        else:
-            self._completion = partial(self._threads.run_urgent, self._write)
-        if self._completion is None:
-            self._ending = self._finish
-        else:
-            self._add_job(self._complete_commit)
+        self._committing = self._staged
+        self._staged = []
+        self._writer.begin(self._journal)
 
-    def _synced(self, error: OSError | None) -> None:
-        self._ending = partial(self._end_commit, error)
-        self._wake.set()
-
-    def _end_commit(self, error: OSError | None) -> None:
-        assert self._journal is not None and self._syncing_since_s is not None  # noqa: PT018
-        self._watch.end_sync(ended_s := self._clock.now_s())
-        self._journal.end_commit(error)
-        self._took_s, self._syncing_since_s = ended_s - self._syncing_since_s, None
-        self._finish()
-        if self._jobs:
-            self._has_job.set()
-
-    def _write(self) -> None:
-        """Make a commit, in a thread."""
+    def _end_commit(self) -> None:
+        """Release the logs of a durable commit, begin the next one, and then tell the writers."""
         assert self._journal is not None
-        began_s = self._watch.now_s()
-        self._journal.commit()
-        self._took_s = self._watch.now_s() - began_s
-
-    async def _complete_commit(self) -> None:
-        if (completion := self._completion) is not None:
-            self._completion = None
-            await completion()
-            self._finish()
-
-    def _finish(self) -> None:
-        """Release the logs of a commit that is durable, and tell their writers."""
-        self._disk.synced(self._took_s)
-        self._slow_commits = 0 if self._took_s < _QUICK_S else self._slow_commits + 1
-        self._synced_s = self._clock.now_s()
-        staged, self._staged = self._staged, []
-        for lock, _ in staged:
+        self._writer.end(self._journal)
+        durable = self._committing
+        self._committing = []
+        for lock, _ in durable:
             lock.release()
-        for _, stored in staged:
+        if self._staged:
+            self._begin_commit()
+        elif self._jobs:
+            self._has_job.set()
+        for _, stored in durable:
             stored()
 
     def _add_job(self, job: Callable[[], Awaitable[None]]) -> None:
@@ -262,7 +197,8 @@ class CommitLoop:
     async def _run_jobs(self) -> None:
         while True:
             await self._has_job.wait()
-            while self._jobs and self._syncing_since_s is None:
+            while self._jobs and self._writer.phase is IDLE:
+                assert not self._staged
                 await self._jobs[0]()
                 self._jobs.popleft()
             self._wake.set()

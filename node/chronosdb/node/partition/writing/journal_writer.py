@@ -1,0 +1,119 @@
+"""Makes one commit of the journal at a time durable, without a task.
+
+A thread writes and syncs, because either call can hang. With `async_fsync`, and while the disk shows
+that it works, the event loop writes to the page cache itself and the kernel syncs the file.
+"""
+
+from __future__ import annotations
+
+from enum import Enum, auto
+from math import inf
+from typing import Final, final
+
+import trio
+
+from chronosdb.node.partition.writing.counters import DiskCounters
+from chronosdb.node.partition.writing.disk_monitor import DiskMonitor
+from chronosdb.node.runtime.environment import Environment
+from chronosdb.node.runtime.signal import Signal
+from chronosdb.wal import Journal
+
+#: Even a write to the page cache blocks once the file system's own journal waits for a hung disk.
+#: The event loop therefore writes only this soon after an fsync has returned.
+_TRUST_S: Final = 0.25
+#: If a write blocks it for this long all the same, it makes none for `_DISTRUST_S`.
+_STALL_S: Final = 0.1
+_DISTRUST_S: Final = 60.0
+#: Blocking for a thread's quick commit is cheaper than competing with it for the GIL. The event
+#: loop does so until this many commits in a row were not quick.
+_QUICK_S: Final = 0.001
+_SLOW_COMMITS: Final = 8
+
+
+class Phase(Enum):
+    """Who has the journal. `begin` leaves IDLE, and `end` returns to it unless the disk failed."""
+
+    IDLE = auto()
+    #: A thread writes and syncs.
+    IN_THREAD = auto()
+    #: The event loop has written, and the kernel syncs.
+    IN_KERNEL = auto()
+
+
+# Looking up an enum member is slow before Python 3.12.
+IDLE, IN_THREAD, IN_KERNEL = Phase
+
+
+@final
+class JournalWriter:
+    """Chooses who makes a commit, and sets `wake` when that one has ended."""
+
+    def __init__(self, env: Environment, counters: DiskCounters, wake: Signal) -> None:
+        self._threads = env.threads
+        self._clock = env.clock
+        self._watch = env.disk_watch
+        self._wake = wake
+        self._disk = DiskMonitor("the journal", counters)
+        self.phase = IDLE
+        #: Whether the commit under way waits for `end`, and its error if it has failed.
+        self.has_ended = False
+        self._error: BaseException | None = None
+        #: When the last commit began, and how long it took.
+        self._began_s = self._took_s = 0.0
+        #: How many commits in a row were not quick.
+        self._slow_commits = 0
+        self._distrusted_until_s = self._synced_s = -inf
+
+    def begin(self, journal: Journal) -> None:
+        """Begin to make the staged entries durable. On a fast disk, that has ended on return."""
+        assert self.phase is IDLE
+        journal.cut()
+        if self._threads.can_start_sync() and self._begin_in_kernel(journal):
+            self.phase = IN_KERNEL
+            return
+
+        def _write() -> None:
+            began_s = self._watch.now_s()
+            journal.commit()
+            self._took_s = self._watch.now_s() - began_s
+
+        self._threads.start_commit(_write, self._ended, block=self._slow_commits < _SLOW_COMMITS)
+        self.phase = IN_THREAD
+
+    def end(self, journal: Journal) -> None:
+        """Take the outcome of a commit that has ended. Raise LogFailed unless it is durable."""
+        assert self.has_ended
+        self._synced_s = self._clock.now_s()
+        if self.phase is IN_KERNEL:
+            self._watch.end_sync(self._synced_s)
+            self._took_s = self._synced_s - self._began_s
+            journal.end_commit(self._error)
+        elif self._error is not None:
+            raise self._error
+        self.phase = IDLE
+        self.has_ended = False
+        self._disk.synced(self._took_s)
+        self._slow_commits = 0 if self._took_s < _QUICK_S else self._slow_commits + 1
+
+    async def wait_for_thread(self) -> None:
+        """Wait until no thread is writing, even if cancelled. The turns must have ended."""
+        with trio.CancelScope(shield=True):
+            while self.phase is IN_THREAD and not self.has_ended:
+                await self._wake.wait()
+
+    def _begin_in_kernel(self, journal: Journal) -> bool:
+        self._began_s = began_s = self._clock.now_s()
+        if not self._distrusted_until_s <= began_s < self._synced_s + _TRUST_S:
+            return False
+        file = journal.begin_commit()
+        if (written_s := self._clock.now_s()) - began_s > _STALL_S:
+            self._distrusted_until_s = written_s + _DISTRUST_S
+        if not self._threads.start_sync(file, self._ended):
+            return False
+        self._watch.begin_sync(began_s)
+        return True
+
+    def _ended(self, error: BaseException | None) -> None:
+        self.has_ended = True
+        self._error = error
+        self._wake.set()
