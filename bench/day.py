@@ -1,0 +1,171 @@
+"""The work of a production day: single publishes, consumed and acked meanwhile.
+
+Events have random ids and are due in 1 to 3 s, so nearly every write group holds one event.
+"""
+
+from __future__ import annotations
+
+import random
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from contextlib import (
+    AbstractAsyncContextManager,
+    AbstractContextManager,
+    ExitStack,
+    asynccontextmanager,
+    contextmanager,
+)
+from dataclasses import dataclass
+from itertools import count as numbers
+from typing import Final, Protocol, TypeAlias
+
+import anyio
+
+from bench.ahead import DELIVERY_TIMEOUT_MS
+from bench.case import Figures
+from bench.lab import GRACE_S, WORK_S_MAX, Lab
+from bench.load import now_ms, scatter
+from bench.node_process import addresses
+from bench.peers.item import HEAD, Item, item
+from bench.publishing import Singles, paced
+from bench.quantiles import spread
+from bench.receiving import Receipts
+from chronosdb.client import ChronosError, Client, connect
+
+#: The time for the clients to start and subscribe, and then for the load to become steady.
+_START_MS: Final = 3000
+_WARM_MS: Final = 4000
+_DELAYS_MS: Final = range(1000, 3000)
+_CREDITS: Final = 2000
+
+
+class Queue(Protocol):
+    """A system's client. It is pickled to the client processes."""
+
+    def publisher(self) -> AbstractAsyncContextManager[Callable[[Item], Awaitable[None]]]:
+        """Connect, and yield a function that durably stores one event."""
+
+    async def consume(self, received: Callable[[bytes], None]) -> None:
+        """Pass each due event's payload to `received` and ack it, until cancelled."""
+
+
+#: Starts some nodes, and yields their client and a gauge of their CPU seconds.
+Serving: TypeAlias = Callable[[Lab, int], AbstractContextManager[tuple[Queue, Callable[[], float]]]]
+
+
+def measure(serving: Serving, nodes: int, rate: int, seconds: float, lab: Lab) -> Figures:
+    """Run new servers at `rate` events a second."""
+    events = int(rate * (seconds + _WARM_MS / 1000)) + 1
+    with serving(lab, nodes) as (queue, cpu_s):
+        start_ms = now_ms() + _START_MS
+        warm_ms = start_ms + _WARM_MS
+        end_ms = warm_ms + int(seconds * 1000)
+        consumer = lab.start(receive, queue, events, end_ms + _DELAYS_MS.stop + DELIVERY_TIMEOUT_MS)
+        producer = lab.start(publish, queue, events, start_ms, rate)
+        before_s, after_s = _at(warm_ms, cpu_s), _at(end_ms, cpu_s)
+        singles, failed = producer.result(WORK_S_MAX + GRACE_S)
+        receipts = consumer.result(WORK_S_MAX + GRACE_S)
+    violations = receipts.violations(events)
+    acks = spread(_since(singles.ack_ms(), singles.scheduled_ns, warm_ms * 1_000_000))
+    late = spread(_since(receipts.late_ms(), receipts.due_ms, warm_ms) or receipts.late_ms())
+    return {
+        "publish p50 ms": acks["p50 ms"],
+        "publish p99 ms": acks["p99 ms"],
+        "late p50 ms": late["p50 ms"],
+        "late p99 ms": late["p99 ms"],
+        "published/s": singles.per_second(),
+        "server CPU %": (after_s - before_s) / seconds * 100,
+        **violations,
+        "failed": failed,
+    }
+
+
+def _at(time_ms: int, gauge: Callable[[], float]) -> float:
+    time.sleep(max(0, time_ms - now_ms()) / 1000)
+    return gauge()
+
+
+def _since(values: Sequence[float], times: Sequence[int], start: int) -> list[float]:
+    return [value for value, at in zip(values, times, strict=True) if at >= start]
+
+
+async def publish(queue: Queue, events: int, start_ms: int, rate: int) -> tuple[Singles, int]:
+    """Publish on schedule, however slow the acks are; return the timings and how many failed."""
+    singles, next_number, failed = Singles(), numbers().__next__, 0
+    turns_ns = (start_ms * 1_000_000 + turn * 10**9 // rate for turn in range(events))
+    async with queue.publisher() as store:
+
+        async def publish_one() -> None:
+            nonlocal failed
+            try:
+                await store(item(scatter(next_number()), now_ms() + random.choice(_DELAYS_MS)))
+            except ChronosError:
+                failed += 1
+
+        # Enough callers that none waits for its turn until an ack takes a second.
+        await paced(publish_one, turns_ns, rate, singles)
+    return singles, failed
+
+
+async def receive(queue: Queue, events: int, until_ms: int) -> Receipts:
+    """Record deliveries until all `events` have arrived, or until `until_ms`."""
+    receipts, seen = Receipts(), set[int]()
+
+    def received(payload: bytes) -> None:
+        receipts.received_ns.append(time.time_ns())
+        number, due_ms = HEAD.unpack_from(payload)
+        receipts.due_ms.append(due_ms)
+        receipts.offsets.append(number)
+        seen.add(number)
+        if len(seen) == events:
+            scope.cancel()
+
+    with anyio.move_on_after((until_ms - now_ms()) / 1000) as scope:
+        await queue.consume(received)
+    return receipts
+
+
+@dataclass(frozen=True)
+class _ChronosQueue:
+    servers: str
+    topics: Sequence[str]
+
+    async def create(self, partitions: int) -> None:
+        async with connect(self.servers, timeout=60) as db:
+            for topic in self.topics:
+                await db.create_topic(topic, partitions)
+
+    @asynccontextmanager
+    async def publisher(self) -> AsyncIterator[Callable[[Item], Awaitable[None]]]:
+        async def store(one: Item) -> None:
+            topic, name = random.choice(self.topics), f"{one.number:016x}"
+            await db.publish(topic, one.payload, message_id=name, at=one.due_ms)
+
+        async with connect(self.servers) as db:
+            yield store
+
+    async def consume(self, received: Callable[[bytes], None]) -> None:
+        async def one(db: Client, topic: str) -> None:
+            async with db.consume(topic, group="g", mode="shared", credits=_CREDITS) as events:
+                async for event in events:
+                    received(event.payload)
+                    event.ack_nowait()
+
+        async with connect(self.servers, timeout=60) as db, anyio.create_task_group() as tasks:
+            for topic in self.topics:
+                tasks.start_soon(one, db, topic)
+
+
+@contextmanager
+def serving(
+    topics: int, partitions: int, options: Sequence[str], lab: Lab, nodes: int
+) -> Iterator[tuple[Queue, Callable[[], float]]]:
+    """Start ChronosDB; see `Serving`."""
+    with ExitStack() as stack:
+        if nodes == 1:
+            started = [stack.enter_context(lab.node(*options))]
+        else:
+            started = stack.enter_context(lab.cluster(nodes, *options))
+        queue = _ChronosQueue(addresses(started), [f"t{number}" for number in range(topics)])
+        lab.run(queue.create, partitions)
+        yield queue, lambda: sum(node.cpu_s() for node in started)
