@@ -21,6 +21,7 @@ from bench.pieces import (
     blocking,
     bullmq,
     burst,
+    capacity,
     celery,
     churn,
     compaction,
@@ -36,6 +37,7 @@ from bench.pieces import (
     latency,
     lateness,
     limits,
+    nodes,
     partitions,
     pending,
     production,
@@ -78,6 +80,8 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
     "kafka": kafka.piece,
     "webhooks": webhooks.piece,
     "workers": workers.piece,
+    "capacity": capacity.piece,
+    "nodes": nodes.piece,
     "failover": failover.piece,
     "scale": scale.piece,
     "rebalance": rebalance.piece,
@@ -93,6 +97,7 @@ PIECES: Final[Mapping[str, Callable[..., Piece]]] = {
 _COMPARISONS: Final = ("bullmq", "celery")
 #: Those, and the pieces that mostly wait for minutes, run only when named explicitly.
 _EXPLICIT_ONLY: Final = (
+    "capacity",
     "idle",
     "failover",
     "scale",
@@ -113,7 +118,7 @@ _HELP: Final = {
     "seconds": "Duration of each case.",
     "topics": "Number of topics.",
     "groups": "Number of consumer groups.",
-    "count": "Number of partitions, workers, connections, keys or stored events.",
+    "count": "Number of partitions, nodes, workers, connections, keys or stored events.",
     "percent": "How much of each limit to use.",
     "members": "Group members per client.",
     "others": "Other events that are pending in the cold cases.",

@@ -8,6 +8,7 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
+from concurrent.futures import wait
 from contextlib import (
     AbstractAsyncContextManager,
     AbstractContextManager,
@@ -17,6 +18,9 @@ from contextlib import (
 )
 from dataclasses import dataclass
 from itertools import count as numbers
+from itertools import takewhile
+from math import inf
+from operator import sub
 from typing import Final, Protocol, TypeAlias
 
 import anyio
@@ -33,10 +37,11 @@ from bench.receiving import Receipts
 from chronosdb.client import ChronosError, Client, connect
 
 #: The time for the clients to start and subscribe, and then for the load to become steady.
-_START_MS: Final = 3000
+START_MS: Final = 3000
 _WARM_MS: Final = 4000
 _DELAYS_MS: Final = range(1000, 3000)
 _CREDITS: Final = 2000
+_LAST: Final = scatter(2**40)
 
 
 class Queue(Protocol):
@@ -49,22 +54,35 @@ class Queue(Protocol):
         """Pass each due event's payload to `received` and ack it, until cancelled."""
 
 
-#: Starts some nodes, and yields their client and a gauge of their CPU seconds.
-Serving: TypeAlias = Callable[[Lab, int], AbstractContextManager[tuple[Queue, Callable[[], float]]]]
+#: Starts some nodes, and yields their client and a gauge of each one's CPU seconds.
+Serving: TypeAlias = Callable[
+    [Lab, int], AbstractContextManager[tuple[Queue, Callable[[], list[float]]]]
+]
 
 
-def measure(serving: Serving, nodes: int, rate: int, seconds: float, lab: Lab) -> Figures:
-    """Run new servers at `rate` events a second."""
+class TooSlow(Exception):
+    """A run was given up, because its publish p99 could no longer stay within the bound."""
+
+
+def measure(
+    serving: Serving, nodes: int, rate: int, seconds: float, lab: Lab, *, bound_ms: float = inf
+) -> Figures:
+    """Run new servers at `rate` events a second. Raise TooSlow as soon as `bound_ms` is missed."""
     events = int(rate * (seconds + _WARM_MS / 1000)) + 1
     with serving(lab, nodes) as (queue, cpu_s):
-        start_ms = now_ms() + _START_MS
+        start_ms = now_ms() + START_MS
         warm_ms = start_ms + _WARM_MS
         end_ms = warm_ms + int(seconds * 1000)
         consumer = lab.start(receive, queue, events, end_ms + _DELAYS_MS.stop + DELIVERY_TIMEOUT_MS)
-        producer = lab.start(publish, queue, events, start_ms, rate)
-        before_s, after_s = _at(warm_ms, cpu_s), _at(end_ms, cpu_s)
+        producer = lab.start(publish, queue, events, start_ms, rate, bound_ms)
+        wait([producer], (warm_ms - now_ms()) / 1000)
+        before_s = cpu_s()
+        wait([producer], (end_ms - now_ms()) / 1000)
+        used_s = list(map(sub, cpu_s(), before_s))
         singles, failed = producer.result(WORK_S_MAX + GRACE_S)
         receipts = consumer.result(WORK_S_MAX + GRACE_S)
+    if len(singles.scheduled_ns) < events:
+        raise TooSlow
     violations = receipts.violations(events)
     acks = spread(_since(singles.ack_ms(), singles.scheduled_ns, warm_ms * 1_000_000))
     late = spread(_since(receipts.late_ms(), receipts.due_ms, warm_ms) or receipts.late_ms())
@@ -74,36 +92,53 @@ def measure(serving: Serving, nodes: int, rate: int, seconds: float, lab: Lab) -
         "late p50 ms": late["p50 ms"],
         "late p99 ms": late["p99 ms"],
         "published/s": singles.per_second(),
-        "server CPU %": (after_s - before_s) / seconds * 100,
+        "server CPU %": sum(used_s) / seconds * 100,
+        "busiest CPU µs/event": max(used_s) / (seconds * rate) * 1e6,
         **violations,
         "failed": failed,
     }
-
-
-def _at(time_ms: int, gauge: Callable[[], float]) -> float:
-    time.sleep(max(0, time_ms - now_ms()) / 1000)
-    return gauge()
 
 
 def _since(values: Sequence[float], times: Sequence[int], start: int) -> list[float]:
     return [value for value, at in zip(values, times, strict=True) if at >= start]
 
 
-async def publish(queue: Queue, events: int, start_ms: int, rate: int) -> tuple[Singles, int]:
-    """Publish on schedule, however slow the acks are; return the timings and how many failed."""
-    singles, next_number, failed = Singles(), numbers().__next__, 0
+def new_items() -> Iterator[Item]:
+    """Yield events without end, each due soon after it was taken."""
+    return (item(scatter(number), now_ms() + random.choice(_DELAYS_MS)) for number in numbers())
+
+
+def last_item() -> Item:
+    """Return the event at which `receive` ends, however many are missing."""
+    return item(_LAST, now_ms())
+
+
+async def publish(
+    queue: Queue, events: int, start_ms: int, rate: int, bound_ms: float = inf
+) -> tuple[Singles, int]:
+    """Publish on schedule, however slow the acks are; return the timings and how many failed.
+
+    Give up once a hundredth of `events` have taken longer than `bound_ms`, after the warm-up.
+    """
+    singles = Singles()
+    items = new_items()
+    failed = slow = 0
     turns_ns = (start_ms * 1_000_000 + turn * 10**9 // rate for turn in range(events))
     async with queue.publisher() as store:
 
         async def publish_one() -> None:
-            nonlocal failed
+            nonlocal failed, slow
+            sent_ms = time.time() * 1000
             try:
-                await store(item(scatter(next_number()), now_ms() + random.choice(_DELAYS_MS)))
+                await store(next(items))
             except ChronosError:
                 failed += 1
+            slow += start_ms + _WARM_MS < sent_ms < time.time() * 1000 - bound_ms
 
         # Enough callers that none waits for its turn until an ack takes a second.
-        await paced(publish_one, turns_ns, rate, singles)
+        await paced(publish_one, takewhile(lambda _: slow <= events / 100, turns_ns), rate, singles)
+        if len(singles.scheduled_ns) < events:
+            await store(last_item())
     return singles, failed
 
 
@@ -117,7 +152,7 @@ async def receive(queue: Queue, events: int, until_ms: int) -> Receipts:
         receipts.due_ms.append(due_ms)
         receipts.offsets.append(number)
         seen.add(number)
-        if len(seen) == events:
+        if len(seen) == events or number == _LAST:
             scope.cancel()
 
     with anyio.move_on_after((until_ms - now_ms()) / 1000) as scope:
@@ -159,7 +194,7 @@ class _ChronosQueue:
 @contextmanager
 def serving(
     topics: int, partitions: int, options: Sequence[str], lab: Lab, nodes: int
-) -> Iterator[tuple[Queue, Callable[[], float]]]:
+) -> Iterator[tuple[Queue, Callable[[], list[float]]]]:
     """Start ChronosDB; see `Serving`."""
     with ExitStack() as stack:
         if nodes == 1:
@@ -168,4 +203,4 @@ def serving(
             started = stack.enter_context(lab.cluster(nodes, *options))
         queue = _ChronosQueue(addresses(started), [f"t{number}" for number in range(topics)])
         lab.run(queue.create, partitions)
-        yield queue, lambda: sum(node.cpu_s() for node in started)
+        yield queue, lambda: [node.cpu_s() for node in started]

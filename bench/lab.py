@@ -22,6 +22,7 @@ import anyio
 from bench.errors import BenchError
 from bench.host import free_ports
 from bench.node_process import NodeProcess
+from chronosdb.client import connect
 from chronosdb.wire.errors import ChronosError
 
 P = ParamSpec("P")
@@ -30,6 +31,8 @@ Work: TypeAlias = Coroutine[Any, Any, T]
 
 #: The most clients that run at once: one consumer and one publisher.
 CLIENTS: Final = 2
+#: Further nodes join the running cluster.
+_FOUNDERS_MAX: Final = 5
 
 #: Time limit of a client task, so that a hung client cannot hang the benchmark.
 WORK_S_MAX: Final = 300.0
@@ -80,20 +83,25 @@ class Lab:
         """Start a new cluster of `size` nodes, and kill them on exit."""
         with self.home() as home, ExitStack() as stack, ThreadPoolExecutor(size) as starters:
             ports = free_ports(size)
-            initial_cluster = ",".join(f"n{n}=127.0.0.1:{port}" for n, port in enumerate(ports))
+            peers = [f"127.0.0.1:{port}" for port in ports]
+            founders = [f"n{n}={peer}" for n, peer in enumerate(peers[:_FOUNDERS_MAX])]
 
             def started(n: int) -> NodeProcess:
                 (home / f"n{n}").mkdir()
-                return NodeProcess(
-                    home / f"n{n}", [*_member(n, ports[n], initial_cluster), *options]
-                )
+                way_in = "--initial-cluster" if n < len(founders) else "--join"
+                member = ["--node-id", f"n{n}", "--peer-listen", peers[n], "--cluster-name", "b"]
+                return NodeProcess(home / f"n{n}", [*member, way_in, ",".join(founders), *options])
 
             # Start concurrently: no node becomes ready until a majority is running.
-            starting = [starters.submit(started, n) for n in range(size)]
+            starting = [starters.submit(started, n) for n in range(len(founders))]
             for one in wait(starting).done:
                 if one.exception() is None:
                     stack.enter_context(one.result())
-            yield [one.result() for one in starting]
+            nodes = [one.result() for one in starting]
+            for n in range(len(founders), size):
+                self.run(_admit, nodes[0].address, f"n{n}", peers[n])
+                nodes.append(stack.enter_context(started(n)))
+            yield nodes
 
     def start(self, work: Callable[P, Work[T]], *args: P.args, **kwargs: P.kwargs) -> Future[T]:
         """Start `work`, a module-level async function, in a client process."""
@@ -112,12 +120,9 @@ class Lab:
         return _run(partial(work, *args, **kwargs))
 
 
-def _member(number: int, peer_port: int, initial_cluster: str) -> list[str]:
-    """Return the command-line options of one node of a new cluster."""
-    return [
-        *("--node-id", f"n{number}", "--initial-cluster", initial_cluster),
-        *("--peer-listen", f"127.0.0.1:{peer_port}"),
-    ]
+async def _admit(server: str, node: str, peer_address: str) -> None:
+    async with connect(server) as db:
+        await db.cluster.add(node, peer_address)
 
 
 def _run(work: Callable[[], Work[T]]) -> T:

@@ -73,7 +73,7 @@ class PostgresQueue:
 
 
 @contextmanager
-def serving(lab: Lab, nodes: int) -> Iterator[tuple[PostgresQueue, Callable[[], float]]]:
+def serving(lab: Lab, nodes: int) -> Iterator[tuple[PostgresQueue, Callable[[], list[float]]]]:
     """Start a primary and `nodes - 1` standbys; yield a client and a gauge of their CPU seconds.
 
     With standbys, one of them must have synced a commit before it is confirmed.
@@ -90,4 +90,4 @@ def serving(lab: Lab, nodes: int) -> Iterator[tuple[PostgresQueue, Callable[[], 
         if others:
             primary.require_a_standby()
         primary.setup()
-        yield PostgresQueue(first), lambda: sum(server.cpu_s() for server in servers)
+        yield PostgresQueue(first), lambda: [server.cpu_s() for server in servers]
