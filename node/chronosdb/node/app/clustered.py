@@ -435,4 +435,5 @@ def _controller_options(config: Config) -> ControllerOptions:
         lease_ms=config.lease_ms,
         max_clock_skew_ms=config.max_clock_skew_ms,
         voters=config.voters,
+        auto_rebalance=config.auto_rebalance,
     )

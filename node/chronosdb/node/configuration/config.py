@@ -558,6 +558,11 @@ class Config:
         key="catch_up_rate",
         high="64GiB",
     )
+    auto_rebalance: bool = setting(
+        "false",
+        BOOLEAN,
+        "Rebalance after a node has joined, as soon as all nodes are healthy. Set it on every node.",
+    )
     max_clock_skew_ms: int = setting(
         "1s",
         DURATION,

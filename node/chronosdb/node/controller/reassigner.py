@@ -17,7 +17,7 @@ from chronosdb.node.controller.options import ControllerOptions
 from chronosdb.node.controller.voters import next_voter, removed_voter
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.runtime.ticks import next_tick_s, wait_until
-from chronosdb.raft import ClusterView, NodeState
+from chronosdb.raft import ClusterView, Move, NodeState
 from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
@@ -64,6 +64,8 @@ class Reassigner:
         self._options = options
         #: The inputs of the last round that found nothing to do.
         self._seen: object = None
+        #: The nodes for which `auto_rebalance` last found nothing more to plan.
+        self._balanced = frozenset[str]()
         #: The time of the next voter check, and the last error that was logged.
         self._votes_s = 0.0
         self._why = ""
@@ -85,7 +87,7 @@ class Reassigner:
         inputs = (view.version, nodes, eligibility.slow, settled, gone)
         if inputs == self._seen:
             return
-        moves = reassignment_plan.needed_moves(view, gone)
+        moves = reassignment_plan.needed_moves(view, gone) or self._automatic_moves(view, settled)
         await plan(self._metadata, moves)
         placements = reassignment_plan.initial_placements(view, eligibility.assignable)
         steps = reassignment_plan.next_steps(view, eligibility, self._options.moves_in_flight)
@@ -94,6 +96,19 @@ class Reassigner:
         await self._transfer_leadership(leaderships, eligibility)
         if not (moves or placements or steps.changes or leaderships):
             self._seen = inputs
+
+    def _automatic_moves(self, view: ClusterView, settled: frozenset[str]) -> list[Move]:
+        """Plan a rebalance for new nodes. It waits for any that is down, which would lose replicas."""
+        if not self._options.auto_rebalance or settled == self._balanced:
+            return []
+        states = NodeState.ALIVE, NodeState.FENCED
+        if settled != {name for name, node in view.nodes.items() if node.state in states}:
+            return []
+        if moves := reassignment_plan.rebalanced_for_newcomers(view):
+            logger.info("auto_rebalance is moving %d partitions for new nodes", len(moves))
+        else:
+            self._balanced = settled
+        return moves
 
     def _select_transfers(
         self,

@@ -9,8 +9,10 @@ from the ISR, and then they are dropped. A move therefore never reduces redundan
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Collection, Iterator, Mapping
 from dataclasses import dataclass, replace
+from itertools import chain
 from typing import Final
 
 from chronosdb.node.controller.election_rules import PartitionLeadership, leadership_of
@@ -154,6 +156,19 @@ def rebalanced(view: ClusterView) -> list[Move]:
         [Wanted(*one.key, one.bound_for, one.copies) for one in places], racks, stuck
     )
     return [one.to(to) for one, to in zip(places, targets, strict=True) if to != one.bound_for]
+
+
+def rebalanced_for_newcomers(view: ClusterView) -> list[Move]:
+    """List the moves of a rebalance if it would more than double some node's replicas.
+
+    That tells a new node from an operator's own placement, with no record of who joined when.
+    """
+    moves = rebalanced(view)
+    before = {one.key: one.bound_for for one in _places(view)}
+    after = before | {(move.topic, move.partition): move.target for move in moves}
+    held = Counter(chain.from_iterable(before.values()))
+    shares = Counter(chain.from_iterable(after.values()))
+    return moves if any(share > 2 * held[node] for node, share in shares.items()) else []
 
 
 def cancelled(view: ClusterView) -> list[Move]:
