@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterable, Iterator, Sequence
+from itertools import islice
 from typing import Final
 
 import numpy as np
 from msgspec import Struct
 
-from chronosdb.node.partition.stored.due import Due, Int64s
+from chronosdb.node.partition.stored.due import FEW, Due, Int64s
 from chronosdb.node.partition.stored.expiry import ExpiryFilter
-from chronosdb.node.partition.stored.reader import Slice
+from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.stored.reader import Slice, Stored
 from chronosdb.sched import Grant
 from chronosdb.wire import BatchBuilder
 from chronosdb.wire.messages import Deliver
@@ -19,8 +21,8 @@ from chronosdb.wire.messages import Deliver
 #: A frame is closed when it has grown past this; one event may be larger.
 FRAME_BYTES: Final = 1024 * 1024
 
-#: The position, offset, publish time and attempt of one event, which needs no numpy.
-_ONE: Final = struct.Struct("<qqqH")
+#: The positions, offsets, publish times and attempts of a few events, which need no numpy.
+_COLUMNS: Final = [struct.Struct(f"<{3 * n}q{n}H") for n in range(FEW + 1)]
 
 #: The index of a slice's first event among the granted events, and the slice.
 _Piece = tuple[int, Slice]
@@ -61,16 +63,46 @@ def deliveries(
     expiry: ExpiryFilter,
 ) -> Iterable[Delivery]:
     """Lazily build delivery frames for the loaded events that have not expired."""
-    head, (stored, start, stop) = (subscription, partition), loaded.slices[0]
-    batch = stored.batch
-    if len(loaded.slices) > 1 or stop - start > 1 or batch.expiry_len or batch.has_targeted:
+    head = subscription, partition
+    if (events := _few_plain_events(loaded.slices)) is None:
         return _deliveries(loaded, grants, head, (sent_ms, lease_ms, since_ms), expiry)
-    due_ms, expiry.done = loaded.due.due_ms.item(0), 1
-    numbers = grants[0].start, loaded.due.offsets.item(0), stored.published_at(start)
-    view = memoryview(_ONE.pack(*numbers, grants[0].attempt))
-    columns = view[:8], view[8:16], view[16:24], view[24:], memoryview(batch.one(start, due_ms))
-    frame = Deliver(*head, max(sent_ms, due_ms), lease_ms, *columns, since_ms)
-    return (Delivery(frame, loaded.due.due_ms[:1], 1),)
+    expiry.done = n = len(events)
+    due_ms = loaded.due.due_ms[:n]
+    if n == 1:
+        [(stored, row)] = events
+        last_ms = due_ms.item(0)
+        numbers = grants[0].start, loaded.due.offsets.item(0), stored.published_at(row)
+        packed = _COLUMNS[1].pack(*numbers, grants[0].attempt)
+        batch = stored.batch.one(row, last_ms)
+    else:
+        granted = ((at, one.attempt) for one in grants for at in range(one.start, one.stop))
+        positions, attempts = zip(*islice(granted, n), strict=True)
+        published = [stored.published_at(row) for stored, row in events]
+        packed = _COLUMNS[n].pack(*positions, *loaded.due.offsets[:n], *published, *attempts)
+        builder = BatchBuilder()
+        for stored, start, stop in loaded.slices:
+            builder.add(stored.batch, start, stop)
+        batch = builder.build(due_ms.tobytes())
+        last_ms = max(due_ms.tolist())
+    view = memoryview(packed)
+    columns = view[: 8 * n], view[8 * n : 16 * n], view[16 * n : 24 * n], view[24 * n :]
+    frame = Deliver(*head, max(sent_ms, last_ms), lease_ms, *columns, memoryview(batch), since_ms)
+    return (Delivery(frame, due_ms, n),)
+
+
+def _few_plain_events(slices: Sequence[Slice]) -> list[tuple[Stored | Page, int]] | None:
+    """Return each event's batch and row, if they are few, need no filter and fit one frame."""
+    if len(slices) > FEW:
+        return None
+    events = []
+    for stored, start, stop in slices:
+        batch = stored.batch
+        if stop - start > 1 or batch.expiry_len or batch.has_targeted:
+            return None
+        if len(slices) > 1 and len(batch.blob) > FRAME_BYTES // FEW:
+            return None
+        events.append((stored, start))
+    return events
 
 
 def _deliveries(
