@@ -28,6 +28,7 @@ from typing import Final, TypeAlias, TypeVar, final
 import trio
 from typing_extensions import override
 
+from chronosdb.node.runtime import gc_tuning
 from chronosdb.node.runtime.alarm import Alarm
 from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.poller import CURRENT_POLLER, Poller
@@ -56,6 +57,8 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
         self._alarm = alarm
         #: The time spent waiting for work.
         self.idle_s = 0.0
+        #: The busy time, which is the time less `idle_s`, of the next garbage collection.
+        self._collect_s = -inf
         #: Signals to set at a time, for `ticks.wait_until`.
         self.sleepers: dict[Signal, float] = {}
         #: When trio's next pass is due.
@@ -103,6 +106,9 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
             trio.lowlevel.current_trio_token().run_sync_soon(_crash, error)
             raise
         now_s = time.monotonic()
+        if (busy_s := now_s - self.idle_s) >= self._collect_s:
+            self._collect_s = busy_s + gc_tuning.YOUNG_EVERY_S
+            gc_tuning.collect_young()
         for signal, due_s in self.sleepers.items():
             if due_s <= now_s:
                 signal.set()

@@ -18,6 +18,10 @@ P = ParamSpec("P")
 #: Allocations per young collection, then younger collections per older one. Cached records
 #: survive, so the first two numbers set the usual pause: a few milliseconds.
 _THRESHOLDS: Final = (1000, 2, 1500)
+#: The event loop's busy time between calls of `collect_young`.
+YOUNG_EVERY_S: Final = 0.1
+#: Those calls count towards a full collection, which must stay as rare: after 1,000 busy seconds.
+_THRESHOLDS_WITH_CALLS: Final = (*_THRESHOLDS[:2], 10_000)
 #: The parameter number in glibc's malloc.h.
 _M_ARENA_MAX: Final = -8
 
@@ -25,6 +29,17 @@ _M_ARENA_MAX: Final = -8
 def collect_rarely() -> None:
     """Raise the garbage collection thresholds for the whole process."""
     gc.set_threshold(*_THRESHOLDS)
+
+
+def collect_young() -> None:
+    """Collect the young generations before they grow large, in a process that collects rarely.
+
+    Python counts allocations minus deallocations. A steady load frees as many objects as it creates,
+    so the new ones pile up unnoticed: with a thousand partitions, for a pause of 20 ms or more.
+    """
+    if gc.get_threshold()[0] == _THRESHOLDS[0]:
+        gc.set_threshold(*_THRESHOLDS_WITH_CALLS)
+        gc.collect(1)
 
 
 def share_one_arena() -> None:
