@@ -181,6 +181,7 @@ class Partition:
             env,
             identity.partition,
             agenda=loop.senders,
+            chores=loop.chores,
             state=state,
             events=self.events,
             committer=self._committer,

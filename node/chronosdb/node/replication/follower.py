@@ -375,7 +375,7 @@ class Follower:
             if committed - self._opened.state.applied_lsn > _APPLY_BYTES:
                 self._wake.set()
             else:
-                self._plan.loop.senders.soon(self._apply_now)
+                self._plan.loop.chores.soon(self._apply_now)
 
     def _apply_now(self) -> None:
         """Apply the committed records here if they are few, and leave all else to the task."""

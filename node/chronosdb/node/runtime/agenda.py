@@ -19,6 +19,9 @@ _NOW: Final = -inf
 #: A turn ends after this many callbacks or this long, so that other work can run.
 _TURN_CALLS: Final = 256
 _TURN_S: Final = 0.004
+#: A turn of chores has this many callbacks and this share of the backlog, so that none can pile up.
+_CHORE_CALLS: Final = 8
+_CHORE_SHARE: Final = 32
 
 
 @final
@@ -29,7 +32,9 @@ class Agenda:
     an earlier time.
     """
 
-    def __init__(self, clock: Clock, wake: Signal) -> None:
+    def __init__(self, clock: Clock, wake: Signal, *, of_chores: bool = False) -> None:
+        """With `of_chores`, turns are short, so that the owner's other work can pass a backlog."""
+        self._of_chores = of_chores
         self._clock = clock
         self._wake = wake
         #: An ordered set.
@@ -93,13 +98,14 @@ class Agenda:
             for work in works.pop(heappop(heap), ()):
                 del self._times[work]
                 ready[work] = None
-        self._turn_ends_s, calls = now_s() + _TURN_S, 0
+        self._turn_ends_s = now_s() + _TURN_S
+        left = _CHORE_CALLS + len(ready) // _CHORE_SHARE if self._of_chores else _TURN_CALLS
         while ready:
             work = next(iter(ready))
             del ready[work]
             work()
-            calls += 1
-            if ready and (calls == _TURN_CALLS or now_s() >= self._turn_ends_s):
+            left -= 1
+            if ready and (not left or now_s() >= self._turn_ends_s):
                 self.due_ms = _NOW
                 return
         while heap and heap[0] not in works:

@@ -93,6 +93,7 @@ class Dispatcher:
         partition: int,
         *,
         agenda: Agenda,
+        chores: Agenda,
         state: PartitionState,
         events: Fetcher,
         committer: Committer,
@@ -108,7 +109,7 @@ class Dispatcher:
         self._on_corruption = on_corruption
         self._prefetcher = Prefetcher(
             env.clock,
-            agenda,
+            chores,
             state.timers,
             events,
             is_wanted=self._has_caught_up_reader,

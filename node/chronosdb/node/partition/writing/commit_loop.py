@@ -53,6 +53,8 @@ class CommitLoop:
         self.writers = Agenda(env.clock, self._wake)
         #: Work that never waits for the disk, such as deliveries and requests to followers.
         self.senders = Agenda(env.clock, self._wake)
+        #: Work that no client waits for, and that many partitions have at the same moment.
+        self.chores = Agenda(env.clock, self._wake, of_chores=True)
         #: Held for a checkpoint that nothing waits for, so that many never compete with the turns.
         self.checkpointing = trio.Lock()
         self.closing = Closing()
@@ -158,7 +160,9 @@ class CommitLoop:
                 self._begin_commit()
                 if self._writer.has_ended:
                     self._send(now_ms)
-        return senders.due_ms if self._jobs else min(writers.due_ms, senders.due_ms)
+        if self.chores.due_ms <= now_ms:
+            self.chores.run_turn(now_ms)
+        return min(inf if self._jobs else writers.due_ms, senders.due_ms, self.chores.due_ms)
 
     def _send(self, now_ms: int) -> None:
         """End a commit whose fsync has returned, and give the senders a turn."""

@@ -220,13 +220,13 @@ class Committer:
                 self._loop.writers.soon(self._turn)
         else:
             self._queue.linger(proposal, self._env.clock.now_ms() + _LINGER_MS)
-            self._loop.writers.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
+            self._loop.chores.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
         self._answers.owed.add(id(proposal))
 
     def hurry(self) -> None:
         """Commit the proposals that nobody awaited without waiting for others."""
         if self._queue.end_linger():
-            self._loop.writers.cancel(self.hurry)
+            self._loop.chores.cancel(self.hurry)
             if self._cycle.phase is IDLE:
                 self._loop.writers.soon(self._turn)
 
@@ -396,7 +396,7 @@ class Committer:
 
     def _begin_group(self, now_ms: int) -> None:
         if now_ms >= self._queue.linger_ends_ms and self._queue.end_linger():
-            self._loop.writers.cancel(self.hurry)
+            self._loop.chores.cancel(self.hurry)
         proposals = self._queue.take() if self._queue.waiting else []
         self._cycle.begin(DECIDING, proposals, now_ms)
         if proposals and self._checkpointer.is_lagging:
@@ -421,7 +421,7 @@ class Committer:
         self._answers.refuse([one for one in every if id(one) in ids], error)
 
     def _refuse_unanswered(self, error: ChronosError) -> None:
-        self._loop.writers.cancel(self.hurry)
+        self._loop.chores.cancel(self.hurry)
         self._queue.end_linger()
         deferred = [one for _, one in self._deferred]
         self._deferred.clear()
