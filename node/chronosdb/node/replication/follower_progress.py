@@ -127,6 +127,11 @@ class FollowerProgress:
         return self._leader.log.end_lsn - self._next_lsn
 
     @property
+    def could_end_a_commit(self) -> bool:
+        """Whether the follower lacks records that are not committed yet."""
+        return max(self._next_lsn, self._leader.high_watermark) < self._leader.log.end_lsn
+
+    @property
     def has_updates(self) -> bool:
         """Whether there is anything to send, even if only a new high watermark."""
         return self.must_begin or self._next_lsn < self._leader.log.end_lsn or self.is_behind

@@ -209,6 +209,8 @@ class Leadership(Replication, LeaderEpoch):
                 while partition.is_writing or not self._isr.has(to, self.log.end_lsn):
                     if self._error is not None:
                         return False
+                    if to in self._followers:  # A spare would get its last records late.
+                        self._senders[to].wake(self._followers[to])
                     await trio.sleep(_POLL_S)
                 caught_up = True
                 self._transfer_prepared.set()

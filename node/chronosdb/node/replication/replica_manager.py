@@ -397,6 +397,7 @@ class ReplicaManager:
                 calls=self._calls,
                 peers=self._peers,
                 options=self._options,
+                senders=self._senders,
             )
         return self._senders[node]
 

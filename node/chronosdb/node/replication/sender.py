@@ -7,7 +7,7 @@ one request in flight, and idle partitions cost nothing.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Sequence, Sized
 from functools import partial
 from heapq import heappop, heappush
 from itertools import count
@@ -51,6 +51,9 @@ _LINGER_MS: Final = 250
 #: Records that no commit waits for are collected for this long, unless they reach this size.
 _TRAIL_MS: Final = 50
 _TRAIL_BYTES: Final = 32 * 1024
+#: With over two peers, they wait for up to this many such periods, so that a node's requests do not
+#: multiply with its peers. A commit that still waits after one period ends that.
+_TRAIL_PERIODS_MAX: Final = 4
 #: The weight of one request in the average response time.
 _WEIGHT: Final = 1 / 16
 #: The interval between checks of a send buffer that other traffic has filled.
@@ -72,6 +75,7 @@ class Sender:
         calls: RpcEndpoint,
         peers: Peers,
         options: ReplicationOptions,
+        senders: Sized,
     ) -> None:
         self._threads = threads
         self._agenda = agenda
@@ -90,6 +94,9 @@ class Sender:
         self._lingering: dict[FollowerProgress, None] = {}
         #: Followers that lack records which no commit waits for.
         self._trailing: dict[FollowerProgress, None] = {}
+        self._trail_periods = 0
+        #: This node's senders, one for each peer.
+        self._senders = senders
         #: The moving average of the peer's response time to appends.
         self.response_s = 0.0
         #: A heap of scheduled checks: (time, tiebreaker, follower).
@@ -144,6 +151,12 @@ class Sender:
                 self.wake(follower)
 
     def _end_trail(self) -> None:
+        self._trail_periods += 1
+        is_early = self._trail_periods < min(len(self._senders) // 2, _TRAIL_PERIODS_MAX)
+        if is_early and not any(follower.could_end_a_commit for follower in self._trailing):
+            self._agenda.after(_TRAIL_MS, self._end_trail)
+            return
+        self._trail_periods = 0
         trailing, self._trailing = self._trailing, {}
         for follower in trailing:
             follower.is_spare = False
