@@ -122,7 +122,10 @@ def test_the_client_distribution_declares_what_the_client_imports() -> None:
     needed = (used | {"trio"}) - {"cryptography"}
     lines = zip(RUNTIME, full["dependencies"], strict=True)
     assert client["dependencies"] == [
-        line for name, line in lines if MODULES.get(name, name) in needed
+        # Only the node's driver needs an upper bound on trio.
+        line.partition(",<")[0] if name == "trio" else line
+        for name, line in lines
+        if MODULES.get(name, name) in needed
     ]
     extras = full["optional-dependencies"]
     assert client["optional-dependencies"] == {name: extras[name] for name in CLIENT_EXTRAS}
