@@ -86,7 +86,10 @@ class JournalScript:
             assert log.can_stage(sizes[log])
             assert self._journal.has_room(sizes[log])
             self._expected[log.directory].written += self._stage(log, groups[log])
-        self._journal.commit()
+            if len(chosen) == 3:  # The other two are staged while the first is committed.
+                self._journal.cut()
+        while any(log.synced_lsn < log.end_lsn for log in chosen):
+            self._journal.commit()
 
     def _stage(self, log: Log, groups: list[list[Draft]]) -> list[Record]:
         if len(groups) == 1:
@@ -149,6 +152,7 @@ class JournalScript:
             if self._rng.random() < 0.3:
                 self.commit()
         self._journal.drop_before(start)
+        self._journal.forget_before(start)
 
     def clear(self) -> None:
         for log in self._logs.values():

@@ -89,6 +89,7 @@ def test_a_trim_keeps_the_void_marks_of_the_entries_that_it_keeps() -> None:
     start = one.journal.seal()
     one.log.truncate(one.commit(b"discarded").lsn)
     one.journal.drop_before(start)
+    one.journal.forget_before(start)
     one.disk.fsync_dir(DATA.journal)
     assert after_a_power_cut(one.disk) == [b"kept"]
 

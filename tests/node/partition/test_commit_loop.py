@@ -57,6 +57,50 @@ async def test_partitions_share_an_fsync(clock):
         assert fsyncs(node) <= 2
 
 
+async def test_the_next_commit_is_staged_during_an_fsync_and_needs_its_own(clock):
+    async with topic_broker(clock, partitions=2) as (node, client):
+        await publish_to_all(client, 2, "allocates space")
+        node.threads.delay_s = lambda: 0.005
+        first = await client.publish_later(event("first"), partition=0)
+        await trio.sleep(0.002)
+        second = await client.publish_later(event("second"), partition=1)
+        await trio.sleep(0.001)
+        log = node.node.mode.partition_manager.open_partitions()[1]._committer._log
+        assert log.next_offset == 2
+        await client.reply(first)
+        assert log.synced_lsn < log.end_lsn
+        await client.reply(second)
+        await node.crash()
+        await node.start()
+        assert (await (await node.connect()).get("second", partition=1)).offset == 1
+
+
+async def test_commits_go_on_while_a_trim_deletes_files(clock):
+    async with topic_broker(clock) as (node, client):
+        await delivered(node, client)
+        with node.threads.held("drop_before"):
+            await node.wait(31_000)
+            with trio.fail_after(0.001):
+                await client.publish(event("meanwhile"))
+        await node.wait(1)
+        await node.crash()
+        await node.start()
+        assert (await (await node.connect()).get("meanwhile")).offset == 3
+
+
+async def test_a_sender_passes_a_backlog_of_chores(clock):
+    async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
+        loop, order = CommitLoop(node.environment(), DiskCounters()), []
+        loop.chores.soon(lambda: loop.senders.soon(lambda: order.append("sender")))
+        for n in range(200):
+            loop.chores.soon(lambda n=n: order.append(n))
+        nursery.start_soon(loop.run)
+        await node.wait(1)
+        assert order.index("sender") < 16
+        assert len(order) == 201
+        nursery.cancel_scope.cancel()
+
+
 async def test_a_large_write_holds_up_no_other_partition(clock):
     async with topic_broker(clock, partitions=2) as (node, client):
         await publish_to_all(client, 2, "allocates space")

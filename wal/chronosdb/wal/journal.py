@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Final, final
 from chronosdb.wal import layout
 from chronosdb.wal.disk import full_disk_is_clean
 from chronosdb.wal.fail_stop import FailStop
+from chronosdb.wal.inventory import mark_start, remove_dropped, take_inventory
 from chronosdb.wal.log import Log
 from chronosdb.wal.options import KIB, MIB, LogOptions
 from chronosdb.wal.record import HEADER_BYTES, SEAL_KIND, Draft, Point
@@ -43,9 +44,9 @@ _OVERHEAD: Final = HEADER_BYTES + ENTRY.size + 255
 class Journal:
     """The journal's writer.
 
-    One thread at a time may use it, with two exceptions: any may call `void`, and after `cut`, one
-    may stage entries while another commits. Nothing may be staged during `reserve`, `seal`,
-    `drop_before` and `clear`.
+    One thread at a time may use it, with two exceptions: others may call `void` and `drop_before`,
+    and after `cut`, one may stage entries while another commits. Nothing may be staged during
+    `reserve`, `seal`, `forget_before` and `clear`.
     """
 
     def __init__(
@@ -187,13 +188,18 @@ class Journal:
 
     def drop_before(self, start: Point) -> None:
         """Delete the segments before `start`, whose logs were all synced. Raises as `reserve`."""
-        assert self._log is not None
-        self._log.drop_before(start.lsn)
-        self.nbytes = self._log.end_lsn - self._log.start_lsn
         with FailStop(self._directory):
+            mark_start(self._disk, self._directory, start.lsn)
+            remove_dropped(self._disk, self._directory, take_inventory(self._disk, self._directory))
             for name in self._disk.listdir(self._directory):
                 if (mark := layout.void_mark(name)) is not None and mark[0] <= start.offset:
                     self._disk.unlink(layout.join(self._directory, name))
+
+    def forget_before(self, start: Point) -> None:
+        """Stop counting the segments that `drop_before` has deleted. Does no I/O."""
+        assert self._log is not None
+        self._log.forget_before(start.lsn)
+        self.nbytes = self._log.end_lsn - self._log.start_lsn
         for directory in [d for d, end in self._entry_ends.items() if end <= start.offset]:
             del self._entry_ends[directory]
 

@@ -358,6 +358,10 @@ class Log(ReadableLog):
             # A deleted file occupies space until it is closed.
             self._reader.close_files()
 
+    def forget_before(self, lsn: int) -> None:
+        """Forget the segments before `lsn`, whose files the owner of an unread log has deleted."""
+        self._reader.begin_at(self._reader.view.at(lsn))
+
     def truncate(self, lsn: int) -> None:
         """Remove the records from `lsn` on, and make the rest durable.
 

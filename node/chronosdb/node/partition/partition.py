@@ -180,8 +180,7 @@ class Partition:
         self._dispatcher = Dispatcher(
             env,
             identity.partition,
-            agenda=loop.senders,
-            chores=loop.chores,
+            loop=loop,
             state=state,
             events=self.events,
             committer=self._committer,

@@ -32,10 +32,10 @@ from chronosdb.node.partition.reading.keyed_reader import KeyedReader
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.stored.records import Run, SettleReason
 from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.future import Future
 from chronosdb.sched import (
@@ -92,8 +92,7 @@ class Dispatcher:
         env: Environment,
         partition: int,
         *,
-        agenda: Agenda,
-        chores: Agenda,
+        loop: CommitLoop,
         state: PartitionState,
         events: Fetcher,
         committer: Committer,
@@ -105,11 +104,11 @@ class Dispatcher:
         self._partition = partition
         self._state = state
         self._events = events
-        self._agenda = agenda
+        self._agenda = agenda = loop.senders
         self._on_corruption = on_corruption
         self._prefetcher = Prefetcher(
             env.clock,
-            chores,
+            loop.chores,
             state.timers,
             events,
             is_wanted=self._has_caught_up_reader,

@@ -264,16 +264,18 @@ class CommitLoop:
                 return start
             return None
 
-        async def drop(start: Point) -> bool:
-            with suppress(DiskFull):
-                await self._threads.run(journal.drop_before, start)
-                return True
-            return False
+        async def forget(start: Point) -> None:
+            journal.forget_before(start)
 
         if (start := await self._between_turns(seal)) is None:
             return False
         await self._flush()
-        return await self._between_turns(partial(drop, start))
+        try:
+            await self._threads.run(journal.drop_before, start)  # Commits go on meanwhile.
+        except DiskFull:
+            return False
+        await self._between_turns(partial(forget, start))
+        return True
 
     async def _begin_flush(self) -> None:
         self._flushing |= self._unflushed
