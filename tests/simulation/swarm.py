@@ -199,8 +199,7 @@ def _long(seed: int, nodes: int) -> Swarm:
     topic, operated_s, hasty = _topic(more), 0.0, 0.0
     if nodes > 1:
         together = Random(f"{seed} cluster")
-        settings |= _cluster_settings(together)
-        settings["auto_rebalance"] = Random(f"{seed} balance").random() < 0.3
+        settings |= _cluster_settings(together) | {"auto_rebalance": seed % 5 < 2}
         topic |= _replication(together, nodes)
         operated_s = together.choice((0.0, 0.0, 2.0, 6.0))
         hasty = Random(f"{seed} haste").choice((0.0, 0.0, 0.3))
