@@ -145,11 +145,17 @@ def test_every_dependency_is_locked_with_hashes() -> None:
 
 @pytest.mark.parametrize("machine", ["x86_64", "aarch64"])
 @pytest.mark.parametrize("python", ["3.11", "3.12", "3.13", "3.14", "3.15"])
-def test_each_platform_gets_one_leveldb_binding(python, machine):
-    platform = {"python_version": python, "platform_machine": machine}
-    lines = pyproject()["project"]["dependencies"]
-    bindings = [Requirement(line) for line in lines if line.startswith("plyvel")]
-    assert sum(binding.marker.evaluate(platform) for binding in bindings) == 1
+@pytest.mark.parametrize("system", ["linux", "darwin"])
+def test_each_platform_gets_one_leveldb_binding_and_builds_it_only_on_request(
+    system, python, machine
+):
+    platform = {"sys_platform": system, "python_version": python, "platform_machine": machine}
+    project = pyproject()["project"]
+    counts = [
+        sum(Requirement(line).marker.evaluate(platform) for line in lines if "plyvel" in line)
+        for lines in (project["dependencies"], project["optional-dependencies"]["leveldb"])
+    ]
+    assert counts == ([0, 1] if python == "3.15" else [1, 0])
 
 
 @pytest.fixture

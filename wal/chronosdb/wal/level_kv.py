@@ -11,13 +11,19 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, final
 
+from chronosdb.wal.errors import DiskFull, ViewsCorrupt, ViewsUnavailable, WalError
+from chronosdb.wal.kv import after_prefix
+
 try:  # The same binding under two names; the platform decides which is installed.
     import plyvel_next as plyvel
 except ModuleNotFoundError:
-    import plyvel
-
-from chronosdb.wal.errors import DiskFull, ViewsCorrupt, ViewsUnavailable
-from chronosdb.wal.kv import after_prefix
+    try:
+        import plyvel
+    except ModuleNotFoundError:
+        raise WalError(
+            "a node needs plyvel, which has no wheel for this platform: use Python 3.14 on Linux or"
+            " macOS, or run `apt install g++ libleveldb-dev` and `pip install plyvel`"
+        ) from None
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Iterator
