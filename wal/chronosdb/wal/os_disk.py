@@ -31,6 +31,8 @@ _STAT_BLOCK_BYTES = 512
 #: Files stay open between uses only within the first quarter of the process's descriptors.
 _KEPT_SHARE = 4
 _CANNOT_ALLOCATE = frozenset({errno.EOPNOTSUPP, errno.ENOSYS, errno.EINVAL})
+_FULL_FSYNC: int | None = getattr(fcntl, "F_FULLFSYNC", None)
+_CANNOT_SYNC_FULLY = frozenset({errno.ENOTSUP, errno.ENOTTY, errno.EINVAL})
 #: FS_IOC_GETVERSION of 64-bit Linux: reads an inode's generation number.
 _GET_GENERATION = 0x80087601
 
@@ -61,6 +63,8 @@ class OsFile:
                 written += os.pwrite(self.fd, data[written:], pos + written)
 
     def allocate(self, pos: int, n: int) -> bool:
+        if not hasattr(os, "posix_fallocate"):
+            return False
         with full_disk_is_clean(f"reserve {n} bytes"):
             try:
                 os.posix_fallocate(self.fd, pos, n)
@@ -71,7 +75,8 @@ class OsFile:
         return os.fstat(self.fd).st_blocks * _STAT_BLOCK_BYTES >= pos + n
 
     def fdatasync(self) -> None:
-        os.fdatasync(self.fd)
+        if not _sync_fully(self.fd):
+            getattr(os, "fdatasync", os.fsync)(self.fd)
 
     def truncate(self, size: int) -> None:
         os.ftruncate(self.fd, size)
@@ -158,7 +163,8 @@ class OsDisk:
     def fsync_dir(self, path: str) -> None:
         fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         try:
-            os.fsync(fd)
+            if not _sync_fully(fd):
+                os.fsync(fd)
         finally:
             os.close(fd)
 
@@ -204,6 +210,22 @@ class OsDisk:
             os.close(fd)
             raise
         return OsLock(fd)
+
+
+def _sync_fully(fd: int) -> bool:
+    """Sync with macOS's F_FULLFSYNC, because its fsync leaves the data in the drive's cache.
+
+    Return False if the system or file system lacks that. A failed sync is never repeated (I15).
+    """
+    if _FULL_FSYNC is None:
+        return False
+    try:
+        fcntl.fcntl(fd, _FULL_FSYNC)
+    except OSError as error:
+        if error.errno in _CANNOT_SYNC_FULLY:
+            return False
+        raise
+    return True
 
 
 def _read_direct(path: str, n: int, pos: int) -> bytes:

@@ -141,7 +141,9 @@ def run(main: Callable[[], Awaitable[T]]) -> T:
     with ExitStack() as stack:
         poller = stack.enter_context(closing(Poller()))
         if not (known := _epoll_descriptors()):
-            logger.warning("/proc is not mounted, so the event loop will use more CPU time")
+            logger.warning(
+                "this is not Linux, or /proc is not mounted, so the event loop will use more CPU time"
+            )
             return trio.run(main)
         driver = Driver(poller, stack.enter_context(closing(Alarm(poller))))
 

@@ -16,6 +16,8 @@ logger = logging.getLogger(__name__)
 _RESERVED_SHARE: Final = 8
 _RESERVED_MIN: Final = 32
 _RESERVED_MAX: Final = 4096
+#: The limit that every version of macOS accepts.
+_OPEN_MAX: Final = 10_240
 
 
 def raise_limit() -> None:
@@ -27,7 +29,10 @@ def raise_limit() -> None:
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
     except (OSError, ValueError) as error:
-        # Some systems report "unlimited" but reject that value.
+        # Some systems, such as macOS, report "unlimited" but reject that value.
+        with suppress(OSError, ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, _OPEN_MAX), hard))
+            return
         logger.info("cannot raise the limit of %d open files: %s", soft, error)
 
 

@@ -8,7 +8,9 @@ there is no driver, a single task.
 from __future__ import annotations
 
 import select
+import selectors
 from collections.abc import Callable
+from contextlib import closing
 from operator import call
 from typing import Final, TypeAlias, final
 
@@ -17,6 +19,7 @@ import trio
 from chronosdb.node.runtime.signal import Signal
 
 _BUFFER_BYTES: Final = 256 * 1024
+_READABLE: Final[int] = getattr(select, "EPOLLIN", selectors.EVENT_READ)
 
 #: Takes the callback that resumes a task, and calls it now or later.
 Defer: TypeAlias = Callable[[Callable[[], None]], None]
@@ -34,13 +37,31 @@ class _Watch:
 
 
 @final
+class _Selector:
+    """The system's selector, such as kqueue, in the place of epoll. It is only level-triggered."""
+
+    def __init__(self) -> None:
+        self._selector = selector = selectors.DefaultSelector()
+        self.register = selector.register
+        self.unregister = selector.unregister
+        self.close = selector.close
+
+    def fileno(self) -> int:
+        return self._selector.fileno()
+
+    def poll(self, timeout: float) -> list[tuple[int, int]]:
+        assert timeout == 0, "only the driver waits here, and it needs epoll"
+        return [(key.fd, events) for key, events in self._selector.select(0)]
+
+
+@final
 class Poller:
     """Runs callbacks for readable sockets. `current_poller` returns the event loop's instance."""
 
     def __init__(self) -> None:
         #: A receive buffer that all callbacks share.
         self.buffer = memoryview(bytearray(_BUFFER_BYTES))
-        self._epoll = select.epoll()
+        self._epoll = select.epoll() if hasattr(select, "epoll") else _Selector()
         #: Invariant: the keys are the registered descriptors. One stays registered after its watch
         #: has ended, because the next watch usually starts before more data arrives.
         self._watches: dict[int, _Watch | None] = {}
@@ -53,7 +74,7 @@ class Poller:
 
         If `edge_triggered`, it is called once for each signal, and so need not read the descriptor.
         """
-        self._epoll.register(fd, select.EPOLLIN | (select.EPOLLET if edge_triggered else 0))
+        self._epoll.register(fd, _READABLE | (select.EPOLLET if edge_triggered else 0))
         self._watches[fd] = _Watch(on_readable)
 
     async def watch(self, fd: int, on_readable: Callable[[], bool], defer: Defer = call) -> None:
@@ -63,7 +84,7 @@ class Poller:
         """
         assert self._watches.get(fd) is None, "only one task may read from a socket"
         if fd not in self._watches:
-            self._epoll.register(fd, select.EPOLLIN)
+            self._epoll.register(fd, _READABLE)
         self._watches[fd] = watch = _Watch(on_readable, defer)
         try:
             await watch.ended.wait()
@@ -86,7 +107,7 @@ class Poller:
 
     async def run(self) -> None:
         """Serve the sockets in a task, until cancelled."""
-        with self._epoll:
+        with closing(self._epoll):
             while True:
                 await trio.lowlevel.wait_readable(self._epoll)
                 self.serve(self.poll(0))

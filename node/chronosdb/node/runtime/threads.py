@@ -40,6 +40,8 @@ _COMMIT_MS: Final = 5
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
 _SWITCH_INTERVAL_S: Final = 0.0005
+#: What a thread writes to its eventfd or pipe when a call has ended.
+_ENDED: Final = (1).to_bytes(8, sys.byteorder)
 _NO_ASYNC_FSYNC: Final = (
     "asynchronous fsync is unavailable (%s), so commits use a thread; allow the system call, or"
     " set async_fsync = false to silence this warning"
@@ -61,6 +63,8 @@ class WorkerThreads:
                 self._kernel = AsyncFsync(driver.poller)
             except OSError as error:
                 logger.warning(_NO_ASYNC_FSYNC, error.strerror)
+        elif async_fsync:
+            logger.warning(_NO_ASYNC_FSYNC, "it needs Linux and /proc")
         self._slots = trio.Semaphore(_THREADS)
         #: Idle threads, most recently used last. Invariant: every other thread is running a call.
         self._idle: list[_Worker] = []
@@ -215,12 +219,15 @@ class _Worker:
     def __init__(self) -> None:
         self._calls = queue.SimpleQueue[_Call | None]()
         #: Readable when a call has finished. Closed by the thread, which may outlive this object.
-        self.ended_fd = os.eventfd(0)
+        self.ended_fd, signal_fd = (os.eventfd(0),) * 2 if hasattr(os, "eventfd") else os.pipe()
         self._ended = select.poll()
         self._ended.register(self.ended_fd, select.POLLIN)
         # The thread must not reference this object, or neither would ever end.
         thread = threading.Thread(
-            target=_serve, args=(self._calls, self.ended_fd), name="chronosdb worker", daemon=True
+            target=_serve,
+            args=(self._calls, self.ended_fd, signal_fd),
+            name="chronosdb worker",
+            daemon=True,
         )
         thread.start()
 
@@ -233,7 +240,7 @@ class _Worker:
 
     def has_ended(self, block_ms: int) -> bool:
         """Return whether the call ends within `block_ms`. After True, the worker is idle."""
-        return bool(self._ended.poll(block_ms) and os.eventfd_read(self.ended_fd))
+        return bool(self._ended.poll(block_ms) and os.read(self.ended_fd, len(_ENDED)))
 
     async def wait(self) -> None:
         """Wait for the end of the call."""
@@ -242,12 +249,14 @@ class _Worker:
         except trio.Cancelled:  # Disk I/O cannot be cancelled; trio re-raises at the next await.
             with trio.CancelScope(shield=True):
                 await trio.lowlevel.wait_readable(self.ended_fd)
-        os.eventfd_read(self.ended_fd)
+        os.read(self.ended_fd, len(_ENDED))
 
 
-def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int) -> None:
+def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int, signal_fd: int) -> None:
     while (call := calls.get()) is not None:
         call.run()
         del call  # An idle thread must not keep the call alive.
-        os.eventfd_write(ended_fd, 1)
+        os.write(signal_fd, _ENDED)
     os.close(ended_fd)
+    if signal_fd != ended_fd:
+        os.close(signal_fd)
