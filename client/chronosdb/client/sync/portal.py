@@ -30,10 +30,11 @@ T = TypeVar("T")
 class Call(Generic[T]):
     """One call of an async function on behalf of another thread."""
 
-    __slots__ = ("_function", "_scope", "result")
+    __slots__ = ("_function", "_scope", "is_cancelled", "result")
 
     def __init__(self, function: Callable[[], Awaitable[T]]) -> None:
         self.result: Promise[T] = Promise()
+        self.is_cancelled = False
         self._function = function
         self._scope: anyio.CancelScope | None = None
 
@@ -53,6 +54,7 @@ class Call(Generic[T]):
 
     def cancel(self) -> None:
         """Cancel the call, so that its result is ConnectionLost. Runs on the event loop."""
+        self.is_cancelled = self.is_cancelled or not self.result.done
         self.result.fail(client_closed())
         if self._scope is not None:
             self._scope.cancel()
@@ -114,7 +116,8 @@ class Portal:
         for finish in reversed(finishing.values()):
             await finish()
         for call in finishing:
-            if call.result.error is not None:
+            # A thread that was just entering a block cancels it, and raises that error itself.
+            if call.result.error is not None and not call.is_cancelled:
                 raise call.result.error
 
     async def abort(self) -> None:
