@@ -55,14 +55,14 @@ async def test_a_slow_preferred_follower_becomes_the_spare(three) -> None:
     assert max(took_ms[1:]) < 1
 
 
-async def test_among_many_peers_a_spare_waits_longer_unless_a_commit_needs_it(w):
-    leader = await _quiet_leader(w)
+async def test_among_many_peers_a_spare_waits_longer_unless_a_commit_needs_it(three):
+    leader = await _quiet_leader(three)
     for other in "defghi":
-        w["a"].life.replica_manager._sender(other)
+        three["a"].life.replica_manager._sender(other)
     await _publish_ms(leader, "one")
     await trio.sleep(0.19)
-    assert w["c"].log().end_lsn < w["a"].log().end_lsn
+    assert three["c"].log().end_lsn < three["a"].log().end_lsn
     await trio.sleep(0.02)
-    assert w["c"].records() == w["a"].records()
-    w.cut_off("b")
+    assert three["c"].records() == three["a"].records()
+    three.cut_off("b")
     assert await _publish_ms(leader, "two") < 52
