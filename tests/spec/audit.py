@@ -5,7 +5,7 @@ from __future__ import annotations
 import trio
 
 from tests.spec.model import UNFINISHED
-from tests.spec.world import TOPIC, to_hours
+from tests.spec.world import TOPIC, to_hours, to_ms
 from tests.support.kafka import records_in
 
 #: How long background work, such as writing a dead letter, may take.
@@ -58,7 +58,7 @@ async def stored(world, model):
         (one.partition, one.offset, to_hours(one.schedule_ts), one.payload)
         async for one in world.db.pending(TOPIC)
     ]
-    wanted = [(one.partition, one.offset, one.due, one.content.payload) for one in model.pending()]
+    wanted = [(one.partition, one.offset, to_hours(to_ms(one.due)), one.content.payload) for one in model.pending()]
     expect("pending", found, wanted)
     replayed = {
         (one.partition, one.offset): (one.state, one.payload, one.meta.get("h"))
@@ -157,6 +157,9 @@ async def story(world, model, message_id, key):
         expect("story's state", found.state, allowed)
         if state in UNFINISHED[1:]:
             expect("story's attempt", found.attempt, outcome.attempt)
+        if group.consumer == "http":  # Buffered events count too, which the model does not know.
+            is_held = state in {"waiting", "retrying"} and model.is_at_limit(group, last)
+            expect("story's key limit", found.key_limited, is_held)
         failures = [(one.attempt, one.reason) for one in found.failures]
         expect("story's failures", failures, model.failures(group, event))
 

@@ -26,6 +26,13 @@ def event_fields(content):
     return _given(fields)
 
 
+def _pending_options(effect):
+    """Return the arguments that say what a publish does to a pending event with its id."""
+    hours = effect.content.max_wait
+    options = {"replace": effect.verb == "replace", "max_wait": hours and f"{round(hours * 60)}m"}
+    return _given(options | {"if_pending": "keep" if effect.verb == "keep" else None})
+
+
 def http_event(content):
     return event_fields(content) | {"payload": content.payload.decode()}
 
@@ -47,10 +54,11 @@ class Native:
     async def _call(self, method, *args, **options):
         return await _attribute(self._db, method)(TOPIC, *args, **options)
 
-    async def publish(self, content, replace):
+    async def publish(self, effect):
+        content = effect.content
         try:
             done = await self._call(
-                "publish", content.payload, **event_fields(content), replace=replace
+                "publish", content.payload, **event_fields(content), **_pending_options(effect)
             )
         except Conflict:
             return "conflict"
@@ -118,7 +126,11 @@ class Native:
         await self._call("pause_group" if paused else "resume_group", group)
 
     async def update_group(self, group, settings):
-        await self._call("update_group", group, **settings)
+        try:
+            await self._call("update_group", group, **settings)
+        except Conflict:
+            return "conflict"
+        return None
 
     async def update_topic(self, settings):
         await self._call("update_topic", **settings)
@@ -171,8 +183,9 @@ class Http:
         assert response.is_success or response.status_code in may_fail, response.text
         return response.status_code, response.json() if response.content else None
 
-    async def publish(self, content, replace):
-        query, body = {"replace": replace}, http_event(content)
+    async def publish(self, effect):
+        content = effect.content
+        query, body = _pending_options(effect), http_event(content)
         status, done = await self.send("POST", "/events", query, body, may_fail={400, 409})
         if status >= 400:
             return "conflict" if status == 409 else "invalid"
@@ -240,7 +253,9 @@ class Http:
         await self.send("POST", f"/groups/{group}/{'pause' if paused else 'resume'}", body={})
 
     async def update_group(self, group, settings):
-        await self.send("PATCH", f"/groups/{group}", body={"settings": settings})
+        body = {"settings": settings}
+        status, _ = await self.send("PATCH", f"/groups/{group}", body=body, may_fail={409})
+        return "conflict" if status == 409 else None
 
     async def update_topic(self, settings):
         await self.send("PATCH", "", body={"settings": settings})
@@ -280,8 +295,7 @@ async def commit(block, effect):
             elif effect.verb == "reschedule":
                 tx.reschedule(TOPIC, content.id, key=content.key, at=to_ms(content.at))
             else:
-                replace = effect.verb == "replace"
-                tx.publish(TOPIC, content.payload, **event_fields(content), replace=replace)
+                tx.publish(TOPIC, content.payload, **event_fields(content), **_pending_options(effect))
     return bool(warnings)
 
 

@@ -24,6 +24,8 @@ WEIGHTS = {
     "audit": 1,
     "create_group": 2,
     "replace": 4,
+    "debounce": 3,
+    "keep": 3,
     "repeat": 3,
     "cancel": 6,
     "reschedule": 3,
@@ -36,6 +38,7 @@ WEIGHTS = {
     "delete_group": 0.5,
     "pause_group": 1.5,
     "limit_group": 1,
+    "limit_keys": 1.5,
     "retry_now": 2,
     "handle_letter": 5,
     "work": 4,
@@ -51,6 +54,10 @@ WEIGHTS = {
 #: Enabled by their theme, and in a third of the other seeds.
 RARE_WEIGHTS = {"restore": 2, "delete_protected": 0.1}
 ALWAYS = ("publish", "receive", "nack", "advance", "audit", "create_group")
+#: In hours. Their fractions differ, so that no two deadlines from different hours are close.
+MAX_WAITS = (0.6, 1.8, 1.8, 2.4)
+#: Longer than the dedup window of a topic with retention.
+LONG_WAIT = 3.9
 _CALLS = ("native", "blocking", "http")
 
 
@@ -86,6 +93,8 @@ THEMES = (
     Theme("handle_letter receive", {"max_attempts": 1}, {"consumer": "http"}, expiring=0.5),
     Theme("repeat transact release receive", group={"consumer": "native"}, via="transaction"),
     Theme("cancel cancel_where replace reschedule restore", later=0.8),
+    Theme("debounce replace keep advance reschedule", later=0.9),
+    Theme("limit_keys publish receive", {"max_attempts": 12}, {"mode": "fair"}, later=0.1),
 )
 
 
@@ -128,12 +137,14 @@ class Generator:
             first = self._create_group() | self._theme.group
             is_refused = first["mode"] == "ordered" and first["consumer"] != "native"
             yield "create_group", first | {"mode": "shared"} if is_refused else first
+        if "limit_keys" in self._theme.steps:
+            yield "limit_keys", self._limit_keys()
         for _ in range(count):
             self._holding = [group for group, _ in rules.held]
             names = [name for name in self._weights if self._applies(name)]
             [name] = self._random.choices(names, [self._weights[name] for name in names])
             arguments = getattr(self, f"_{name}")()
-            yield "publish" if name in {"replace", "repeat"} else name, arguments
+            yield "publish" if name in {"replace", "debounce", "keep", "repeat"} else name, arguments
             if self._has_schedules and self._aside.random() < 0.25:
                 yield "schedule", self._schedule()
             if self._aside.random() < 0.03:
@@ -209,10 +220,20 @@ class Generator:
         place = {"partition": self._partition()} if via == "kafka" else {}
         return {"via": via, **self._content(is_kafka=via == "kafka"), **place}
 
-    def _replace(self):
+    def _successor(self):
+        """Return new content for an id that is probably in use."""
         fields = self._content() | self._target()
         self._published[-1] |= fields
-        return {"via": self._via("transaction"), "replace": True, **fields}
+        return fields
+
+    def _replace(self):
+        return {"via": self._via("transaction"), "replace": True, **self._successor()}
+
+    def _debounce(self):
+        return self._replace() | {"max_wait": self._pick(*MAX_WAITS, LONG_WAIT)}
+
+    def _keep(self):
+        return {"via": self._via("transaction"), "keep": True, **self._successor()}
 
     def _repeat(self):
         fields = dict(self._pick(*self._published))
@@ -290,6 +311,10 @@ class Generator:
         limits = {"rate": self._pick(None, 20), "concurrency": self._pick(None, 1, 2)}
         return {"via": self._via(), "group": self._group(), **limits}
 
+    def _limit_keys(self):
+        limits = {"concurrency": self._pick(None, 1, 1, 2), "rated": self._random.random() < 0.4}
+        return {"via": self._via(), "group": self._group(), **limits}
+
     def _retry_now(self):
         message_id = self._pick(None, self._target()["id"])
         return {"via": self._via(), "group": self._group(), "id": message_id}
@@ -323,13 +348,14 @@ class Generator:
         return self._ack() | how
 
     def _transact(self):
-        verb = self._pick("publish", "publish", "replace", "cancel", "reschedule")
+        verb = self._pick("publish", "publish", "replace", "keep", "cancel", "reschedule")
         if verb == "publish":
             fields = self._pick(self._content(), dict(self._pick(*self._published)))
             fields = self._content() if fields.pop("is_kafka", False) else fields
         elif verb == "replace":
-            fields = self._content() | self._target()
-            self._published[-1] |= fields
+            fields = self._successor() | {"max_wait": self._pick(None, self._pick(*MAX_WAITS))}
+        elif verb == "keep":
+            fields = self._successor()
         else:
             fields = self._target() | {"number": 0, "at": self._later()}
         if "at" not in fields and fields.get("expires", float("inf")) <= self._model.now:

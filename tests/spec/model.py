@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import zlib
 from collections import Counter, deque
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 
 #: If an id names several events, the first of these outcomes is the answer.
 PRECEDENCE = ("rescheduled", "partly_cancelled", "cancelled", "already_fired", "not_found")
@@ -17,6 +17,10 @@ UNFINISHED = ("waiting", "running", "retrying")
 STORY_FAILURES = 10
 #: A fair group may deliver one key this often while another waits: the other may have just arrived.
 TURNS_AHEAD = 2
+#: A `key_rate` that allows one delivery between two jumps of the clock. Faster ones only delay.
+SLOW_RATE = 1 / 1800
+#: The hours that a step takes, which only order the deadlines of `max_wait`.
+_STEP_HOURS = 1e-6
 
 
 @dataclass(frozen=True)
@@ -43,6 +47,8 @@ class Content:
     number: int
     at: float | None = None
     expires: float | None = None
+    #: Only for a replacement.
+    max_wait: float | None = None
 
     @property
     def payload(self):
@@ -88,6 +94,8 @@ class Event:
     removed: bool = False
     #: A tombstone must be readable until then.
     needed_until: float = 0
+    #: The latest due time of its replacements.
+    deadline: float | None = None
 
     @property
     def key(self):
@@ -122,6 +130,10 @@ class Group:
     outcomes: dict = field(default_factory=dict)
     paused: bool = False
     concurrency: int | None = None
+    key_concurrency: int | None = None
+    key_rate: float | None = None
+    #: Each (partition, key) that has had a delivery in this hour, under this rate and leader.
+    served: set = field(default_factory=set)
     #: How often each key was delivered while (partition, other key) has been waiting.
     overtaken: dict = field(default_factory=dict)
 
@@ -140,7 +152,7 @@ class Letter:
 
 @dataclass(frozen=True)
 class Effect:
-    """A transaction's "publish", "replace", "cancel" or "reschedule", the last to `content.at`."""
+    """A transaction's "publish", "replace", "keep", "cancel" or "reschedule" (to `content.at`)."""
 
     verb: str
     content: Content
@@ -224,16 +236,45 @@ class Model:
         """Store an event and cancel its predecessor, unless that is another key's timer."""
         home = self.home(content.id, content.key)
         self.note_texts(content)
-        old = self.holder(home, content.id)
-        if old and old.state == "pending" and content.key and old.key not in {None, content.key}:
+        if self.waits_too_long(content):
+            return "invalid"
+        old = self._timer(content)
+        if _is_foreign(old, content):
             return "conflict"
         if self._is_stale(content):
             return "invalid"
         placed = [one for one in self.matches(content.id, content.key) if one.key == content.key]
         for event in filter(None, [old, *placed]):
             self._cancel(event)
-        self._store(content, home)
+        deadline = self._deadline(old, content.max_wait)
+        if deadline and content.at:
+            content = replace(content, at=min(content.at, deadline))
+        self._store(content, home).deadline = deadline
         return "stored"
+
+    def keep(self, content):
+        """Store an event unless its id is pending in its home partition, whatever the content."""
+        self.note_texts(content)
+        if old := self._timer(content):
+            return "conflict" if _is_foreign(old, content) else "duplicate pending"
+        if self._is_stale(content):
+            return "invalid"
+        self._store(content, self.home(content.id, content.key))
+        return "stored"
+
+    def waits_too_long(self, content):
+        return (content.max_wait or 0) > self.settings.window
+
+    def _timer(self, content):
+        """Return the pending event that has the id of `content` in its home partition, if any."""
+        old = self.holder(self.home(content.id, content.key), content.id)
+        return old if old and old.state == "pending" else None
+
+    def _deadline(self, old, max_wait):
+        """Return a replacement's deadline. One that a rescheduled event has outlived is over."""
+        inherited = old and old.deadline
+        own = max_wait and self.now + self.step * _STEP_HOURS + max_wait
+        return min((one for one in (inherited, own) if one and one > self.now), default=None)
 
     def flood(self, content, count):
         """Store many copies of an event, under generated ids."""
@@ -246,7 +287,7 @@ class Model:
         if not 0 < self.max_pending <= len(self.pending()) or (content.at or 0) <= self.now:
             return False
         old = self.holder(self.home(content.id, content.key), content.id)
-        if effect.verb == "replace":
+        if effect.verb in {"replace", "keep"}:
             return not (old and old.state == "pending")
         return effect.verb == "publish" and not (
             old and (self._is_reserved(old) or self._is_duplicate(content, old))
@@ -466,7 +507,19 @@ class Model:
         self._place(self.groups[name], to)
         self.leases_unknown_until = self.now + 0.5
 
+    def limit_keys(self, group, concurrency, rate):
+        """Set or remove a group's limits per key. Return "conflict" if its mode has none."""
+        if group.mode != "fair":
+            return "conflict" if concurrency or rate else None
+        if rate != group.key_rate:
+            group.served.clear()
+        group.key_concurrency = concurrency
+        group.key_rate = rate
+        group.overtaken.clear()
+        return None
+
     def _place(self, group, start):
+        group.served.clear()
         group.overtaken.clear()
         group.outcomes = {
             event: Outcome("waiting" if start == "earliest" and not event.removed else "skipped")
@@ -538,7 +591,19 @@ class Model:
                 is_next = True
             if is_next and outcome.state != "running" and outcome.retry_at <= self.now:
                 found.append(event)
-        return found
+        return [event for event in found if not self.is_at_limit(group, event)]
+
+    def is_at_limit(self, group, event):
+        """Tell whether an event's key may start nothing now. Each partition counts for itself."""
+        line = event.partition, event.key
+        if event.key is None:
+            return False
+        if group.key_rate == SLOW_RATE and line in group.served:
+            return True
+        if group.key_concurrency is None:
+            return False
+        running = [(one.partition, one.key) for one in self.running(group)]
+        return running.count(line) >= group.key_concurrency
 
     def is_owed(self, group):
         """Tell whether a consumer must get an event. An ordered group may wait for running ones."""
@@ -552,6 +617,7 @@ class Model:
         # An event that has ended may use up its key's turn.
         others -= {event.key, *(one.key for one in self.passed_over(group))}
         group.outcomes[event].state = "running"
+        group.served.add((event.partition, event.key))
         starved = []
         for key in others if group.mode == "fair" and group.consumer == "http" else ():
             turns = group.overtaken.setdefault((event.partition, key), Counter())
@@ -611,6 +677,7 @@ class Model:
             self.leases_unknown_until = self.now + 0.5  # Nobody can ask those that pull.
         for group in self.groups.values():
             group.overtaken.clear()
+            group.served = {line for line in group.served if line[0] != partition}
             for event in self.fired[partition]:
                 outcome = group.outcomes[event]
                 if outcome.state in UNFINISHED and (group.name, event) not in resumed:
@@ -669,6 +736,8 @@ class Model:
         for event in self._unmet:  # No pass runs during a jump.
             event.needed_until = self.now + hours + self.settings.window
         self.now += hours
+        for group in self.groups.values():
+            group.served.clear()
         self._fire()
         for group, event in running:
             self.fail(group, event, "ack timeout")
@@ -739,6 +808,11 @@ class Model:
 
 def _within(event, key, end):
     return key in {None, event.key} and (end is None or event.due < end)
+
+
+def _is_foreign(timer, content):
+    """Tell whether the pending event with the id of `content` belongs to another key."""
+    return bool(timer and content.key and timer.key not in {None, content.key})
 
 
 def _is_queued(outcome, reach):

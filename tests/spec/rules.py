@@ -7,15 +7,16 @@ from __future__ import annotations
 
 import sys
 from collections import Counter
+from contextlib import suppress
 
 import trio
 
-from chronosdb.client import Event, LeaseLost
+from chronosdb.client import Event, InvalidArgument, LeaseLost
 from tests.spec import audit
 from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
 from tests.spec.entrances import ENTRANCES, Kafka, commit, http_event
-from tests.spec.model import Content, Effect, Model
+from tests.spec.model import SLOW_RATE, Content, Effect, Model
 from tests.spec.schedules import Schedules
 from tests.spec.world import GRACE_S, HOUR_MS, TOPIC, to_ms
 from tests.support.webhooks import URL
@@ -125,19 +126,23 @@ class Rules:
 
     # ---- events ------------------------------------------------------------------------------
 
-    async def publish(self, via, replace=False, partition=0, **fields):
+    async def publish(self, via, replace=False, keep=False, partition=0, **fields):
         content, model = Content(**fields), self.model
-        effect = Effect("replace" if replace else "publish", content)
+        effect = Effect("replace" if replace else "keep" if keep else "publish", content)
         if via != "transaction" and model.is_full_for(effect):
             return
         self._cover(effect.verb, self._named(content.id, content.key))
-        if via == "transaction":
+        if via == "transaction" and model.waits_too_long(content):
+            with suppress(InvalidArgument):
+                await commit(self.world.db.transaction(), effect)
+                expect("max_wait beyond the dedup window", "committed", "invalid")
+        elif via == "transaction":
             await self._transact(self.world.db.transaction(), effect)
         elif via == "kafka":
             accepted = await Kafka(self.world).publish(content, partition)
             expect("Kafka publish", accepted, model.publish(content, partition) != "conflict")
         else:
-            answer = await self._via(via).publish(content, replace)
+            answer = await self._via(via).publish(effect)
             expect(effect.verb, answer, getattr(model, effect.verb)(content))
 
     async def _transact(self, block, effect):
@@ -284,6 +289,16 @@ class Rules:
             own.concurrency = concurrency if own.consumer == "http" else None
             settings = {"rate": rate, "concurrency": own.concurrency}
             await self._via(via).update_group(group, settings)
+
+    async def limit_keys(self, via, group, concurrency, rated):
+        if own := self.model.groups.get(group):
+            # A buffered event uses up its key's rate, at a time that the model does not know.
+            rate = (SLOW_RATE if own.consumer == "http" else 200) if rated else None
+            self._cover("limit_keys", self.model.events)
+            settings = {"key_concurrency": concurrency, "key_rate": rate}
+            found = await self._via(via).update_group(group, settings)
+            expect("limit_keys", found, self.model.limit_keys(own, concurrency, rate))
+            await trio.sleep(0.1)
 
     async def retry_now(self, via, group, id):  # noqa: A002
         if own := self.model.groups.get(group):

@@ -42,6 +42,7 @@ _STEPS = {
 _CHANGES = {
     "`publish` again": lambda model: {model.publish(_EVENT).split()[0]},
     "`publish(replace=True)`": lambda model: {model.replace(Content("id", "key", 2, at=20.5))},
+    '`publish(if_pending="keep")`': lambda model: {model.keep(_EVENT).split()[0]},
     "`reschedule`": lambda model: model.reschedule("id", "key", 5.5),
 }
 _CANCELS = {

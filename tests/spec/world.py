@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from contextlib import asynccontextmanager, suppress
 
+from unittest.mock import patch
+
 import httpx
 import trio
 
 from chronosdb.client import ChronosError
 from chronosdb.node.configuration.config import Address
+from chronosdb.sched import key_lines
 from chronosdb.testing.memory_disk import MemoryDisk
 from tests.node.backup.support import Vault
 from tests.support.http_api import Api
@@ -169,8 +172,9 @@ async def world(nodes, seed, *, small):
         for machine in one.machines:
             await machine.settled()
         try:
-            async with (one.cluster or one.machines[0]).library(timeout_s=30) as one.db:
-                yield one
+            with patch.object(key_lines, "LINE_MAX", 1 if small else key_lines.LINE_MAX):
+                async with (one.cluster or one.machines[0]).library(timeout_s=30) as one.db:
+                    yield one
         finally:
             for machine in one.machines:
                 if machine.died:
