@@ -10,10 +10,11 @@ from chronosdb.wire.limits import MAX_DELAY_MS
 from chronosdb.wire.text import quoted
 
 #: In deliveries per second. Only these settings may be fractions.
-RATES: Final = ("rate", "handler_rate")
+RATES: Final = ("rate", "handler_rate", "key_rate")
 _BOUNDS: Final[dict[str, tuple[float, int]]] = {
     **dict.fromkeys(RATES, (0.000_001, 1_000_000)),
     "concurrency": (1, 1_000_000),
+    "key_concurrency": (1, 1_000_000),
     "max_attempts": (1, 2**16 - 1),
     "ack_timeout_ms": (1, MAX_DELAY_MS),
     "backoff_ms": (0, MAX_DELAY_MS),

@@ -62,6 +62,7 @@ from chronosdb.raft.machine.features import (
     required_level,
 )
 from chronosdb.raft.machine.result import Result, Status
+from chronosdb.raft.machine.settings import KEY_CONTROLS
 from chronosdb.raft.machine.settings import (
     CLUSTER_SETTINGS,
     FORKED_SETTING,
@@ -92,6 +93,7 @@ __all__ = [
     "FORKED_SETTING",
     "GROUP_SETTINGS",
     "INSTANCE_SETTING",
+    "KEY_CONTROLS",
     "LATEST_LEVEL",
     "LEVEL_SETTING",
     "NO_LEADER",

@@ -10,6 +10,7 @@ import hashlib
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Final
 
+from chronosdb.sched.cursor import POSITION_MAX
 from chronosdb.sched.group import GroupQueue
 
 if TYPE_CHECKING:
@@ -40,6 +41,19 @@ class LookAheadQueue(GroupQueue, ABC):
         super().__init__(policy, cursor, retries)
         # Invariant: each unsettled position below this was passed to `_add_run`.
         self._scanned = cursor.low
+
+    def adopt(self, other: GroupQueue) -> None:
+        """Continue in the place of another look-ahead queue with the same cursor.
+
+        Call this before any other use. The leases and retries stay, and the keys are read anew.
+        """
+        on_due = self._retries.on_due
+        for name in GroupQueue.__slots__:
+            if name != "_leases":
+                setattr(self, name, getattr(other, name))
+        self._retries.on_due = on_due
+        for piece in other.leases(0, POSITION_MAX):
+            self._leases.grant(*piece)
 
     def is_exhausted(self, end: int) -> bool:
         """Tell whether the memory limit hides some of the events below `end` from the queue."""

@@ -22,6 +22,8 @@ class GroupControls(Struct, frozen=True, array_like=True):
         rate: The deliveries per second to all members together.
         concurrency: The events that all members together may hold unacknowledged.
         handler_rate: The `group_rate` of a worker's handler. It is the `rate` unless that was set.
+        key_rate: The deliveries per second of each key, in a fair group.
+        key_concurrency: The unacknowledged events of each key, in a fair group.
     """
 
     paused: bool = False
@@ -34,6 +36,8 @@ class GroupControls(Struct, frozen=True, array_like=True):
     backoff_ms: int | None = None
     backoff_max_ms: int | None = None
     handler_rate: float | None = None
+    key_rate: float | None = None
+    key_concurrency: int | None = None
 
 
 class GroupSummary(Struct, frozen=True, array_like=True):
@@ -68,6 +72,7 @@ class GroupPartition(Struct, frozen=True, array_like=True):
         since_ms: When the group was created or last reset, in epoch ms.
         look_ahead_full: Whether a keyed or fair group is at its memory limit for waiting events,
             so that later events wait whatever their key.
+        limited_keys: The keys whose events wait for `key_concurrency` or `key_rate`.
     """
 
     partition: int
@@ -79,6 +84,7 @@ class GroupPartition(Struct, frozen=True, array_like=True):
     retrying: int
     since_ms: int
     look_ahead_full: bool = False
+    limited_keys: int = 0
 
 
 class GroupMember(Struct, frozen=True, array_like=True):

@@ -71,6 +71,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
         letter_state: "listed", "redriven" or "purged"; None if the letter cannot be found now.
         failures: The last ten failed attempts, oldest first.
         paused: Whether the group is paused, so that it starts no attempt.
+        key_limited: Whether it waits, and its key is at `key_concurrency` or `key_rate`.
     """
 
     group: str
@@ -82,6 +83,7 @@ class GroupOutcome(Struct, frozen=True, array_like=True):
     letter_state: str | None = None
     failures: list[FailedAttempt] = field(default_factory=list)
     paused: bool = False
+    key_limited: bool = False
 
 
 class StoryReply(Answer, frozen=True, array_like=True, tag=331):

@@ -17,7 +17,7 @@ from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
-from chronosdb.raft import FeatureLevel, GroupInfo, PauseGroup, UpdateGroup
+from chronosdb.raft import KEY_CONTROLS, FeatureLevel, GroupInfo, PauseGroup, UpdateGroup
 from chronosdb.wire.controls import RATES, check_controls
 from chronosdb.wire.errors import InvalidArgument, Overloaded
 from chronosdb.wire.messages import GroupControls
@@ -45,6 +45,8 @@ def controls_of(info: GroupInfo) -> GroupControls:
         backoff_ms=stored.get("backoff_ms"),
         backoff_max_ms=stored.get("backoff_max_ms"),
         handler_rate=rates.get("handler_rate"),
+        key_rate=rates.get("key_rate"),
+        key_concurrency=stored.get("key_concurrency"),
     )
 
 
@@ -109,10 +111,14 @@ class ControlAdmin:
 
         Raises:
             InvalidArgument: a setting is unknown, out of bounds, or contradicts another.
-            Conflict: it is a Kafka group.
+            Conflict: it is a Kafka group, or gets a limit per key and is not fair.
         """
         check_controls(settings, reset)
         await self._catch_up("updating a group")
+        if not KEY_CONTROLS.isdisjoint(settings):
+            require_level(self._metadata.view, FeatureLevel.V4, "a limit per key")
+        elif self._metadata.view.feature_level < FeatureLevel.V4:  # No group has one to remove.
+            reset = [name for name in reset if name not in KEY_CONTROLS]
         changes = {k: round(v * _RATE_SCALE if k in RATES else v) for k, v in settings.items()}
         if "backoff_ms" in changes:
             stored = self._broker.group(topic, group).controls

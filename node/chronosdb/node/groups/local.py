@@ -147,6 +147,7 @@ def _row(partition: Partition, at: Progress, now_ms: int) -> GroupPartition:
         at.retrying,
         at.since_ms,
         at.look_ahead_full,
+        at.limited_keys,
     )
 
 

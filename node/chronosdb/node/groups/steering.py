@@ -26,7 +26,7 @@ from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.runtime.agenda import Agenda
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.raft import NO_LEADER, GroupInfo, SortedMap
-from chronosdb.sched import Demand, Limits, Quota, Share
+from chronosdb.sched import Demand, KeyLimits, Limits, Quota, Share
 from chronosdb.sched.quota import SHARE_MS
 from chronosdb.wire.errors import ChronosError, Overloaded
 
@@ -137,7 +137,8 @@ class Steering:
 
     def _steer(self, partition: Partition, key: GroupKey) -> None:
         info = self._controlled.get(key)
-        partition.apply_controls(key[1], info.controls if info else {}, self._gates.get(key))
+        settings = info.controls if info else {}
+        partition.apply_controls(key[1], settings, self._gates.get(key), _key_limits(info))
 
     def _renew(self, key: GroupKey, gate: Gate) -> None:
         gate.changed.set()
@@ -178,6 +179,13 @@ class Steering:
         quota = keeper.quotas[request.group]
         quota.leaders = len(leaders)
         return f.QuotaGranted(*quota.ask(request.node, request.number, demand, gate.limits, now_ms))
+
+
+def _key_limits(info: GroupInfo | None) -> KeyLimits:
+    if info is None:
+        return KeyLimits()
+    controls = controls_of(info)
+    return KeyLimits(controls.key_rate, controls.key_concurrency)
 
 
 def _limits(info: GroupInfo | None) -> Limits:

@@ -12,7 +12,7 @@ from enum import IntEnum
 from typing import Final
 
 from chronosdb.raft.machine import commands
-from chronosdb.raft.machine.settings import KAFKA_SETTINGS
+from chronosdb.raft.machine.settings import KAFKA_SETTINGS, KEY_CONTROLS
 
 
 class FeatureLevel(IntEnum):
@@ -63,6 +63,8 @@ def required_level(command: commands.Command) -> FeatureLevel:
         return FeatureLevel.V1
     if isinstance(command, commands.PutGroup) and command.mode == "fair":
         return FeatureLevel.V2
+    if isinstance(command, commands.UpdateGroup) and KEY_CONTROLS & {*command.changes, *command.reset}:
+        return FeatureLevel.V4
     level = COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)
     if isinstance(command, commands.CreateTopic | commands.UpdateTopic):
         return max([level, *(SETTING_LEVELS.get(name, level) for name in command.settings)])

@@ -17,7 +17,7 @@ from chronosdb.raft.machine.commands import (
 )
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
-from chronosdb.raft.machine.settings import GROUP_CONTROLS, GROUP_SETTINGS, frozen, settings_problem
+from chronosdb.raft.machine.settings import GROUP_CONTROLS, GROUP_SETTINGS, KEY_CONTROLS, frozen, settings_problem
 from chronosdb.raft.machine.sorted_map import SortedMap
 from chronosdb.raft.machine.topics import missing_topic, too_many
 from chronosdb.raft.machine.view import GroupInfo, TopicInfo, groups_of
@@ -157,6 +157,12 @@ def _controls_problem(c: UpdateGroup | PauseGroup, group: GroupInfo) -> Result |
         detail = (
             f"group {quoted(c.group)} belongs to Kafka consumers, whose fetches name no group, so"
             " a node cannot pause, limit or retry them; use the consumers' own pause()"
+        )
+        return Result(Status.CONFLICT, detail)
+    if isinstance(c, UpdateGroup) and group.mode != "fair" and KEY_CONTROLS & c.changes.keys():
+        detail = (
+            f"group {quoted(c.group)} is {group.mode}, and only a fair group can pass over a key at"
+            " its limit: for key_concurrency and key_rate, create a group with the mode 'fair'"
         )
         return Result(Status.CONFLICT, detail)
     problem = None

@@ -34,9 +34,11 @@ GROUP_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
     }
 )
 
+#: The limits per key, which only a fair group can have.
+KEY_CONTROLS = frozenset({"key_concurrency", "key_rate"})
 #: What can be set on one group. Rates are in billionths of a delivery per second.
 GROUP_CONTROLS: Mapping[str, Bounds] = MappingProxyType(
-    {**GROUP_SETTINGS, "concurrency": Bounds(1), "rate": Bounds(1), "handler_rate": Bounds(1)}
+    {**GROUP_SETTINGS, **dict.fromkeys(("concurrency", "rate", "handler_rate", *sorted(KEY_CONTROLS)), Bounds(1))}
 )
 
 #: Kafka's topic configs that have no effect here. A topic stores them in order to report them back.

@@ -42,6 +42,8 @@ from chronosdb.sched import (
     FairQueue,
     GroupQueue,
     KeyedQueue,
+    KeyLimits,
+    LimitedQueue,
     LookAheadQueue,
     RetryPolicy,
     RunSet,
@@ -79,6 +81,8 @@ class Progress:
     is_paused: bool = False
     #: Whether a keyed or fair group cannot read the keys of further events.
     look_ahead_full: bool = False
+    #: The keys whose events wait for their limits.
+    limited_keys: int = 0
 
 
 class Dispatcher:
@@ -254,13 +258,14 @@ class Dispatcher:
         for group in self._groups.values():
             group.set_policy(policy)
 
-    def steer(self, name: str, settings: Mapping[str, int], gate: Gate | None) -> None:
-        """Give an open group its own retry settings, and the gate that pauses or limits it."""
+    def steer(self, name: str, settings: Mapping[str, int], gate: Gate | None, key_limits: KeyLimits) -> None:
+        """Give an open group its retry settings, the gate that pauses or limits it, and key limits."""
         group = self._groups.get(name)
         if group is None or self._stopping:
             return
         group.settings, group.gate = settings, gate
         group.set_policy(group.policy)
+        group.limit_keys(key_limits)
         if gate is not None:
             gate.attach(group.queue)
         self._wake_group(name)
@@ -274,7 +279,7 @@ class Dispatcher:
         if old is not None:
             old.close()
             self.open_group(name, old.policy, mode=old.mode)
-            self.steer(name, old.settings, old.gate)
+            self.steer(name, old.settings, old.gate, old.key_limits)
             self.set_members(name, old.pool, joined=old.joined)
 
     def is_stale(self, name: str) -> bool:
@@ -310,6 +315,7 @@ class Dispatcher:
                 cursor.settle(cursor.low, first)
             return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), since_ms)
         queue = group.queue
+        now_ms = self._env.clock.now_ms()
         return Progress(
             cursor.low,
             end,
@@ -320,6 +326,7 @@ class Dispatcher:
             dead_letters=queue.dead_letters,
             is_paused=queue.is_paused or group.has_letter_backlog,
             look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),
+            limited_keys=queue.count_held(now_ms) if isinstance(queue, LimitedQueue) else 0,
         )
 
     def queue(self, name: str) -> GroupQueue | None:

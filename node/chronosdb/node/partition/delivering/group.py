@@ -19,13 +19,18 @@ from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Reclaimer
 from chronosdb.node.partition.delivering.pool import Pool
 from chronosdb.node.partition.reading.group_reader import GroupReader
+from chronosdb.node.partition.reading.keyed_reader import KeyedReader
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
 from chronosdb.node.partition.writing.proposals import Outcome, SettleProposal
 from chronosdb.sched import (
     Failure,
+    FairQueue,
     GroupQueue,
+    KeyLimits,
+    LimitedQueue,
+    LookAheadQueue,
     RetryPolicy,
     RetryRows,
     Stage,
@@ -110,6 +115,33 @@ class Group:
     def set_policy(self, policy: RetryPolicy) -> None:
         """Set the topic's retry policy."""
         self.policy, self.queue.policy = policy, policy.overridden(self.settings)
+
+    @property
+    def key_limits(self) -> KeyLimits:
+        """The limits of each key."""
+        return self.queue.limits if isinstance(self.queue, LimitedQueue) else KeyLimits()
+
+    def limit_keys(self, limits: KeyLimits) -> None:
+        """Set a fair group's limits per key. Only a group that has some pays for their queue."""
+        queue = self.queue
+        if self.mode != "fair" or limits == self.key_limits:
+            return
+        if limits == KeyLimits():
+            self._replace_queue(FairQueue(queue.policy, queue.cursor))
+            return
+        if not isinstance(queue, LimitedQueue):
+            queue = LimitedQueue(queue.policy, queue.cursor, self.host.wake)
+            self._replace_queue(queue)
+        queue.set_limits(limits)
+        self.empty_buffers()  # Buffered events would escape the limits.
+
+    def _replace_queue(self, queue: LookAheadQueue) -> None:
+        assert isinstance(self.reader, KeyedReader)
+        queue.adopt(self.queue)
+        if self.gate is not None:
+            self.gate.attach(queue)
+            self.gate.detach(self.queue)
+        self.queue = self.reader.queue = queue
 
     def close(self, *, moves: bool = False) -> None:
         """Free what the group holds outside itself. `moves`: another leader takes over."""

@@ -24,6 +24,7 @@ from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.sched import (
+    LimitedQueue,
     RunSet,
 )
 from chronosdb.wal import WalError
@@ -167,6 +168,10 @@ class Sender:
 
         A rate or a member's credit keeps that number small, but must not slow the skipping.
         """
+        if isinstance(group.queue, LimitedQueue):
+            limit = len(positions)
+            unsent = (positions[i] for i in (*filtered.expired, *filtered.skipped) if i < limit)
+            group.queue.refund(unsent, group.host.clock_ms())
         self._skip(group, positions, filtered)
         group.passed += limit < _STEP
         if group.passed >= _SWEEP_AFTER and positions:

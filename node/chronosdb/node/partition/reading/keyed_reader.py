@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cached_property
 from operator import attrgetter
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader, Spawn
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.reading.resources import PageBuffer
-from chronosdb.sched import Grant, LookAheadQueue
+from chronosdb.sched import Grant, LimitedQueue, LookAheadQueue
 
 
 class KeyedReader(GroupReader):
@@ -19,7 +20,7 @@ class KeyedReader(GroupReader):
         self, fetcher: Fetcher, prefetcher: Prefetcher, spawn: Spawn, queue: LookAheadQueue
     ) -> None:
         super().__init__(fetcher, prefetcher, spawn, queue.cursor.low)
-        self._queue = queue
+        self.queue = queue
         #: The first position of the latest delivery, and of the one for which the last read began.
         self._first = self._read_for = -1
         self._keys = GroupReader(fetcher, prefetcher, spawn, queue.cursor.low)
@@ -36,25 +37,30 @@ class KeyedReader(GroupReader):
         Raises:
             WalError: the next event cannot be read.
         """
-        run = None if self._keys.waiting else self._queue.keys_wanted(first, end)
+        queue = self.queue
+        has_reread = type(queue) is LimitedQueue and self._reread_keys(queue, first, end)
+        run = None if self._keys.waiting else queue.keys_wanted(first, end)
         if run is None:
-            return False
-        keys: list[bytes | None] = []
-        expiries: dict[int, int] = {}
-        start, stop = run
-        while start < stop and (loaded := self._keys.find([Grant(start, stop, 1)], stop)):
-            for stored, low, high in loaded.slices:
-                if stored.batch.expiry_len:
-                    times = enumerate(
-                        map(stored.batch.expires, range(low, high)), run[0] + len(keys)
-                    )
-                    expiries.update((at, time_ms) for at, time_ms in times if time_ms is not None)
-                keys += map(stored.batch.key, range(low, high))
-            start = run[0] + len(keys)
-        self._keys.release()
+            return has_reread
+        keys, expiries = _keys_in_memory(self._keys, *run)
         if keys:
-            self._queue.add_keys(run[0], keys)
-            self._queue.add_expiries(expiries)
+            queue.add_keys(run[0], keys)
+            queue.add_expiries(expiries)
+        return has_reread or bool(keys)
+
+    @cached_property
+    def _rereads(self) -> GroupReader:
+        """A reader of its own, so that new events never wait for the keys of a backlog."""
+        return GroupReader(self._fetcher, self._prefetcher, self._spawn, 0)
+
+    def _reread_keys(self, queue: LimitedQueue, first: int, end: int) -> bool:
+        run = None if self._rereads.waiting else queue.rereads_wanted(first, end)
+        if run is None:
+            self._rereads.release()
+            return False
+        keys, _ = _keys_in_memory(self._rereads, *run)
+        if keys:
+            queue.add_rereads(run[0], keys)
         return bool(keys)
 
     def _scattered(self, grants: Sequence[Grant]) -> list[Grant]:
@@ -66,3 +72,21 @@ class KeyedReader(GroupReader):
     def _start(self, buffer: PageBuffer, grants: Sequence[Grant]) -> None:
         self._read_for = self._first
         super()._start(buffer, grants)
+
+
+def _keys_in_memory(
+    reader: GroupReader, first: int, stop: int
+) -> tuple[list[bytes | None], dict[int, int]]:
+    """Return the first keys of `[first, stop)` and their expiries, and start to read the others."""
+    keys: list[bytes | None] = []
+    expiries: dict[int, int] = {}
+    start = first
+    while start < stop and (loaded := reader.find([Grant(start, stop, 1)], stop)):
+        for stored, low, high in loaded.slices:
+            if stored.batch.expiry_len:
+                times = enumerate(map(stored.batch.expires, range(low, high)), first + len(keys))
+                expiries.update((at, time_ms) for at, time_ms in times if time_ms is not None)
+            keys += map(stored.batch.key, range(low, high))
+        start = first + len(keys)
+    reader.release()
+    return keys, expiries
