@@ -985,7 +985,8 @@ class Client:
             group: The group's name.
             reset: The settings to remove. Passing a setting as None does the same.
             **settings: `rate` limits the deliveries per second, and `concurrency` the
-                unacknowledged events, of all members together. `max_attempts`, `ack_timeout_ms`,
+                unacknowledged events, of all members together. In a fair group, `key_rate` and
+                `key_concurrency` do the same for each key. `max_attempts`, `ack_timeout_ms`,
                 `backoff_ms` and `backoff_max_ms` replace the topic's.
 
         Raises:

@@ -329,6 +329,8 @@ def webhook_settings(
     max_attempts: int | None = None,
     backoff: Duration | None = None,
     backoff_max: Duration | None = None,
+    key_concurrency: int | None = None,
+    key_rate: float | None = None,
 ) -> WebhookSettings:
     """Validate those of a webhook's settings that are not None. The node checks the URL's syntax."""
     timeout_ms = None if timeout is None else span_ms("timeout", timeout, MAX_WEBHOOK_TIMEOUT_MS)
@@ -338,8 +340,9 @@ def webhook_settings(
         check_count("concurrency", concurrency, 1, MAX_WEBHOOK_CONCURRENCY)
     if max_attempts is not None:
         check_control("max_attempts", max_attempts)
-    if rate not in (None, 0):
-        check_control("rate", rate)
+    for name, limit in {"rate": rate, "key_rate": key_rate, "key_concurrency": key_concurrency}.items():
+        if limit not in (None, 0):
+            check_control(name, limit)
     return WebhookSettings(
         None if url is None else check_text("url", url, MAX_URL_CHARS),
         timeout_ms,
@@ -348,6 +351,8 @@ def webhook_settings(
         max_attempts,
         None if backoff is None else span_ms("backoff", backoff, MAX_DELAY_MS),
         None if backoff_max is None else span_ms("backoff_max", backoff_max, MAX_DELAY_MS),
+        None if key_concurrency is None else int(key_concurrency),
+        None if key_rate is None else float(key_rate),
     )
 
 

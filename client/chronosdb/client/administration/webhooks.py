@@ -24,6 +24,7 @@ from chronosdb.wire.messages import Webhook
 
 _TOKEN_BYTES: Final = 16
 _CREDENTIALS: Final = "a webhook's own headers or secret"
+_KEY_LIMITS: Final = "a limit per key"
 
 
 class WebhookOptions(TypedDict, total=False):
@@ -40,6 +41,9 @@ class WebhookOptions(TypedDict, total=False):
     #: The delay before the first retry, which doubles up to `backoff_max`. Defaults: 5 s and 12 h.
     backoff: Duration | None
     backoff_max: Duration | None
+    #: Like `concurrency` and `rate`, for each key of a fair webhook; 0: no limit, the default.
+    key_concurrency: int | None
+    key_rate: float | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +69,16 @@ class _UpdateAtLevel3(m.UpdateWebhook, frozen=True, array_like=True, tag=424):
 class _RotateAtLevel3(m.RotateWebhook, frozen=True, array_like=True, tag=425):
     level = 3
     feature = _CREDENTIALS
+
+
+class _CreateAtLevel4(m.CreateWebhook, frozen=True, array_like=True, tag=423):
+    level = 4
+    feature = _KEY_LIMITS
+
+
+class _UpdateAtLevel4(m.UpdateWebhook, frozen=True, array_like=True, tag=424):
+    level = 4
+    feature = _KEY_LIMITS
 
 
 class Webhooks:
@@ -101,7 +115,8 @@ class Webhooks:
             start: Where a new group starts: "earliest", "latest" or a time.
             headers: Sent with each call, such as `Authorization`. Their values cannot be read again.
             secret: The signing secret that the endpoint has, as `whsec_...`. By default, a new one.
-            **settings: `concurrency`, `rate`, `timeout`, `max_attempts`, `backoff`, `backoff_max`.
+            **settings: `concurrency`, `rate`, `timeout`, `max_attempts`, `backoff`, `backoff_max`,
+                and in fair mode `key_concurrency` and `key_rate`.
 
         Raises:
             InvalidArgument: the URL is malformed or not allowed, or a setting is out of bounds.
@@ -117,6 +132,8 @@ class Webhooks:
         )
         credentials = webhook_credentials(headers, secret)
         kind = m.CreateWebhook if credentials is None else _CreateAtLevel3
+        if given.limits_keys:
+            kind = _CreateAtLevel4
         request = kind(0, *_names(topic, group), given, mode, place, self._token(), credentials)
         reply = await self._cluster.call(request)
         return IssuedSecret(reply.webhook, reply.secret)
@@ -145,6 +162,8 @@ class Webhooks:
         """
         given, credentials = webhook_settings(url, **settings), webhook_credentials(headers)
         kind = m.UpdateWebhook if credentials is None else _UpdateAtLevel3
+        if given.limits_keys:
+            kind = _UpdateAtLevel4
         request = kind(0, *_names(topic, group), given, credentials)
         return (await self._cluster.call(request)).webhook
 

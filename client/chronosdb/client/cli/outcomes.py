@@ -28,6 +28,8 @@ def summary(outcome: GroupOutcome) -> str:
         parts.append(f"letter {outcome.letter_id}{state}")
     if outcome.paused:
         parts.append("the group is paused")
+    if outcome.key_limited:
+        parts.append("waits for its key's limit")
     return ", ".join(parts)
 
 

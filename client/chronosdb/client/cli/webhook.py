@@ -21,6 +21,8 @@ F = TypeVar("F", bound=Callable[..., Any])
 _SETTINGS = (
     ("--concurrency", int, "N", "Most calls in progress.  [default: 16]"),
     ("--rate", float, "N", "Most calls per second. 0: no limit, the default."),
+    ("--key-concurrency", int, "N", "Most calls in progress per key, in fair mode. 0: no limit."),
+    ("--key-rate", float, "N", "Most calls per second per key, in fair mode. 0: no limit."),
     (
         "--timeout",
         Seconds(min=0, min_open=True),
@@ -240,6 +242,8 @@ def _show(app: App, one: Webhook) -> None:
         ("mode", one.mode),
         ("concurrency", one.concurrency),
         ("rate", one.rate and f"{one.rate:.9g}/s"),
+        ("key concurrency", one.key_concurrency),
+        ("key rate", one.key_rate and f"{one.key_rate:.9g}/s"),
         ("timeout", format_duration(one.timeout_ms)),
         ("attempts", f"{one.max_attempts}, {backoff} apart"),
         ("secret", secret),

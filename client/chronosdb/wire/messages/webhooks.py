@@ -31,6 +31,14 @@ class WebhookSettings(Struct, frozen=True, array_like=True):
     max_attempts: Count | None = None
     backoff_ms: _Span | None = None
     backoff_max_ms: _Span | None = None
+    #: The limits per key; 0 removes one. Nodes below feature level 4 ignore them.
+    key_concurrency: Count | None = None
+    key_rate: Annotated[float, Meta(ge=0)] | None = None
+
+    @property
+    def limits_keys(self) -> bool:
+        """Whether it sets a limit per key."""
+        return bool(self.key_concurrency or self.key_rate)
 
 
 class WebhookCredentials(Struct, frozen=True, array_like=True):
@@ -87,6 +95,8 @@ class Webhook(Struct, frozen=True, array_like=True):
     status: WebhookStatus
     #: The names of its own headers. Their values cannot be read.
     header_names: tuple[str, ...] = ()
+    key_concurrency: Count | None = None
+    key_rate: float | None = None
 
 
 class WebhookReply(Answer, frozen=True, array_like=True, tag=420):

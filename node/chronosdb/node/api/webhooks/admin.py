@@ -48,6 +48,8 @@ _GROUP_DEFAULTS: Final = {
     "backoff_max_ms": 12 * 3_600_000,
     "ack_timeout_ms": 10_000,
 }
+#: The limits that belong to the group, and that 0 removes.
+_LIMITS: Final = ("rate", "key_rate", "key_concurrency")
 _NO_RECORD: Final = WebhookRecord(b"")
 _STATUS_TIMEOUT_MS: Final = 1_000
 #: The wait for a deleted webhook's sender to leave its group.
@@ -103,6 +105,8 @@ class WebhookAdmin:
         headers, secret = self._checked(credentials)
         if key not in self._metadata.view.webhooks:
             controls = self._new_controls(key, settings)
+            if settings.limits_keys:
+                self._check_key_limits(key, mode)
             await self._controls.create(*key, mode, start)
             await self._controls.update(*key, controls, ())
             now_ms = self._clock.now_ms()
@@ -128,7 +132,8 @@ class WebhookAdmin:
             raise InvalidArgument("an update cannot change the secret; rotate it")
         if headers is None and settings.url is not None:
             _check_same_origin(decode_definition(record.definition), settings.url)
-        controls, reset = _controls(settings), ["rate"] if settings.rate == 0 else []
+        controls = _controls(settings)
+        reset = [name for name in _LIMITS if getattr(settings, name) == 0]
         if controls or reset:
             await self._controls.update(*key, controls, reset)
         definition = _changed(decode_definition(record.definition), settings)
@@ -191,6 +196,12 @@ class WebhookAdmin:
         require_level(self._metadata.view, FeatureLevel.V3, "a webhook's own headers or secret")
         headers = None if given.headers is None else check_headers(given.headers)
         return headers, b"" if given.secret is None else secret_bytes(given.secret)
+
+    def _check_key_limits(self, key: Key, mode: str | None) -> None:
+        """Refuse limits per key before a group is created that could not have them."""
+        require_level(self._metadata.view, FeatureLevel.V4, "a limit per key")
+        if mode != "fair" and key not in self._metadata.view.groups:
+            raise InvalidArgument("a webhook with key_concurrency or key_rate needs the mode 'fair'")
 
     def _new_controls(self, key: Key, settings: m.WebhookSettings) -> dict[str, float]:
         """Return the given controls, and defaults for those that the group and topic do not set."""
@@ -299,6 +310,8 @@ class WebhookAdmin:
             ),
             status=status or m.WebhookStatus("unknown", silence, node),
             header_names=definition.header_names,
+            key_concurrency=controls.key_concurrency,
+            key_rate=controls.key_rate,
         )
 
     async def _serve_report(self, _peer: str, request: f.ReportWebhooks) -> f.WebhookReport:
@@ -322,8 +335,8 @@ def _changed(definition: Definition, settings: m.WebhookSettings) -> Definition:
 
 def _controls(settings: m.WebhookSettings) -> dict[str, float]:
     """Return the validated settings that belong to the group."""
-    rate = {"rate": settings.rate} if settings.rate else {}
-    controls = rate | _given(settings, "max_attempts", "backoff_ms", "backoff_max_ms")
+    limits = {name: limit for name, limit in _given(settings, *_LIMITS).items() if limit}
+    controls = limits | _given(settings, "max_attempts", "backoff_ms", "backoff_max_ms")
     check_controls(controls)
     return controls
 

@@ -81,7 +81,8 @@ class Grace:
         self._group: _Group = weakref.proxy(group)
         self._is_closed = False
         self._host = host = group.host
-        self._queue = group.queue
+        #: The group's queue, which the group may replace.
+        self.queue = group.queue
         self._rules = rules
         self._roster = RosterWriter(
             group.name,
@@ -117,13 +118,13 @@ class Grace:
         if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
             # A pulling client need not call before its lease ends.
             ends_ms = self._host.monotonic_ms() + roster.handover.pulled_until_ms - now_ms
-            latest_ms = begun_ms + self._queue.policy.ack_timeout_ms
+            latest_ms = begun_ms + self.queue.policy.ack_timeout_ms
             self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
         if roster.token != self._group.token:
             self._until_ms = self._led_ms  # No member can resume a lease of another history.
         if self._awaited:
             self._is_withholding = True
-            self._queue.withhold(maybe_leased(roster, end), now_ms + _SKEW_MS)
+            self.queue.withhold(maybe_leased(roster, end), now_ms + _SKEW_MS)
             self._check_deadlines()
 
     def close(self) -> None:
@@ -182,20 +183,20 @@ class Grace:
                 return held.attempt == attempt
             return is_awaited and held.attempt < attempt
 
-        deadline_ms = self._host.now_ms() + (lease_ms or self._queue.policy.ack_timeout_ms)
+        deadline_ms = self._host.now_ms() + (lease_ms or self.queue.policy.ack_timeout_ms)
         lease = Lease(member.id, attempt, deadline_ms, stage=stage)
         fired = self._host.committer.end_position
         for start, stop in runs:
             if start < fired:
-                self._queue.resume(start, min(stop, fired), lease, replaces)
+                self.queue.resume(start, min(stop, fired), lease, replaces)
         self._group.resumed(member)
         self.review()
 
     def review(self) -> None:
         """Stop withholding once no member is awaited, or every event is accounted for."""
-        if self._is_withholding and not (self._awaited and self._queue.withheld):
+        if self._is_withholding and not (self._awaited and self.queue.withheld):
             self._is_withholding = False
-            self._queue.end_withholding()
+            self.queue.end_withholding()
             self._host.wake()
 
     def leave(self, member: Member, *, orderly: bool) -> None:
@@ -203,7 +204,7 @@ class Grace:
         self.admitted.discard(member.id)
         can_resume = self._answered.pop(member.id, None) is not None
         absence = self._absent.get(member.entry)
-        has_leases = absence is not None or self._queue.in_flight(member.id)
+        has_leases = absence is not None or self.queue.in_flight(member.id)
         if can_resume and has_leases and not orderly:
             earlier = absence.connections if absence else []
             until_ms = self._host.monotonic_ms() + min(RECONNECT_MS, self._rules.grace_ms)
@@ -214,9 +215,9 @@ class Grace:
 
     def hand_over(self, outcome: Outcome) -> None:
         """Log exactly which events are leased, so that the next leader withholds no others."""
-        pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
-        runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
-        holders = self._awaited.copy() if self._queue.withheld else set()
+        pieces = self.queue.next_leases(0, RECORD_ROWS + 1)
+        runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self.queue.withheld])))
+        holders = self._awaited.copy() if self.queue.withheld else set()
         pulled_until_ms = 0
         if PULLERS in holders:
             pulled_until_ms = self._host.clock_ms() + self._until_ms - self._host.monotonic_ms()

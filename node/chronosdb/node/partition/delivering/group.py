@@ -141,6 +141,8 @@ class Group:
         if self.gate is not None:
             self.gate.attach(queue)
             self.gate.detach(self.queue)
+        if self._grace is not None:
+            self._grace.queue = queue
         self.queue = self.reader.queue = queue
 
     def close(self, *, moves: bool = False) -> None:

@@ -172,23 +172,26 @@ class Withdrawals:
     async def write(self, plan: Plan) -> None:
         """Carry out a plan that was made since the last `await`, and wait until that is durable."""
         done, groups = Future[ChronosError | None](), self._state.groups
-        opened = ((self._dispatcher.queue(name), runs) for (name, _), runs in plan.by_group.items())
-        queues = [(queue, runs) for queue, runs in opened if queue is not None]
+        opened = [
+            (self._dispatcher.group(name), runs)
+            for (name, _), runs in plan.by_group.items()
+            if self._dispatcher.queue(name) is not None
+        ]
 
         def written(error: ChronosError | None) -> None:
             self._writing, self._dispatcher.withdrawing = None, RunSet()
-            for queue, runs in queues if error is None else ():
+            for group, runs in opened if error is None else ():
                 for run in runs:
-                    queue.commit(*run)
+                    group.queue.commit(*run)
             self._dispatcher.wake()
             done.set(error)
 
         parts = [(name, groups[name], why, runs) for (name, why), runs in plan.by_group.items()]
         self._committer.submit(proposals.withdraw(plan.everywhere, parts, written))
         self._writing, self._dispatcher.withdrawing = (plan, done), plan.everywhere
-        for queue, runs in queues:
+        for group, runs in opened:
             for start, stop in runs:
-                queue.ack(start, stop, stop)
+                group.queue.ack(start, stop, stop)
         self._resume()
         if (error := await done.get()) is not None:
             raise error

@@ -30,6 +30,8 @@ class _Settings(Input, kw_only=True):
     max_attempts: Annotated[int, Meta(ge=1)] | None = None
     backoff: Duration | None = None
     backoff_max: Duration | None = None
+    key_concurrency: Annotated[int, Meta(ge=0)] | None = None
+    key_rate: Annotated[float, Meta(ge=0)] | None = None
 
     def settings(self, url: str | None) -> m.WebhookSettings:
         """Return the validated settings."""

@@ -29,6 +29,8 @@ const MODES = [
 const SETTINGS = {
   rate: ["Deliveries per second", "no limit"],
   concurrency: ["Events in flight", "no limit"],
+  key_rate: ["Rate per key", "no limit"],
+  key_concurrency: ["In flight per key", "no limit"],
   max_attempts: ["Attempts", "the topic's"],
   ack_timeout_ms: ["Ack timeout", "the topic's"],
   backoff_ms: ["First retry delay", "the topic's"],
@@ -89,10 +91,14 @@ export const pauseNotice = ({ paused, paused_ms, pause_reason }) =>
   paused &&
   notice([h("strong", {}, "Paused ", fromNow(paused_ms)), pause_reason || "No reason was given."]);
 
-export function controlsCard(topic, name, controls) {
+/** List the settings that a group can have: only a fair one has limits per key. */
+export const settingsOf = (mode, settings) =>
+  Object.entries(settings).filter(([name]) => mode === "fair" || !name.startsWith("key_"));
+
+export function controlsCard(topic, name, mode, controls) {
   const text = (setting) => settingText(setting, controls[setting]);
   const fields = () =>
-    Object.entries(SETTINGS).map(([setting, [label, placeholder]]) =>
+    settingsOf(mode, SETTINGS).map(([setting, [label, placeholder]]) =>
       field(label, input(setting, { placeholder, value: text(setting) })),
     );
   const edit = () =>
@@ -100,7 +106,7 @@ export function controlsCard(topic, name, controls) {
       title: "Limits and retry policy",
       verb: "Save",
       subject: `${name} of ${topic}`,
-      effect: "Limits hold for the whole group. Empty a field to remove its setting.",
+      effect: "Limits hold for all members together. Empty a field to remove its setting.",
       fields: sideBySide(fields()),
       async run(values) {
         const changed = Object.entries(values).filter(
@@ -112,7 +118,7 @@ export function controlsCard(topic, name, controls) {
         return `Updated ${name}.`;
       },
     });
-  const pairs = Object.entries(SETTINGS).map(([setting, [label, otherwise]]) => [
+  const pairs = settingsOf(mode, SETTINGS).map(([setting, [label, otherwise]]) => [
     label,
     [
       text(setting) || muted(otherwise),

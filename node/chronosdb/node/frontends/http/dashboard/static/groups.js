@@ -123,6 +123,8 @@ export async function group(params) {
       {},
       pauseNotice(controls),
       unknown.length > 0 && notice(`Unavailable partitions are left out: ${unknown.join(", ")}.`),
+      count("limited_keys") > 0 &&
+        notice(`Keys whose events wait for their key's limit: ${total("limited_keys")}.`, "plain"),
       blocked.length > 0 &&
         notice(
           `The look-ahead is full in ${blocked.length > 1 ? "partitions" : "partition"} ${blocked.join(", ")}: other keys wait behind those with a backlog.`,
@@ -155,7 +157,7 @@ export async function group(params) {
             ])
           : empty("No consumers are connected", "Fired events wait until one joins."),
       ),
-      hasLeases && controlsCard(topic, name, controls),
+      hasLeases && controlsCard(topic, name, mode, controls),
     ),
     card(
       "Partitions",

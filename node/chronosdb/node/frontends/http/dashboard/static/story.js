@@ -35,6 +35,7 @@ const SENTENCES = {
 };
 
 const HELD = " It waits until the group is resumed.";
+const LIMITED = " It waits for its key's limit.";
 
 const isHeld = ({ paused, state }) => paused && ["waiting", "retrying"].includes(state);
 const outcomeBadge = (state) => badge(...(OUTCOMES[state] ?? [state]));
@@ -62,7 +63,7 @@ export function story(topic, event) {
         outcome.paused && [" ", badge("group paused", "warn")],
       ],
       tools(topic, event, outcome),
-      h("p.sentence", {}, sentence(outcome), isHeld(outcome) && HELD),
+      h("p.sentence", {}, sentence(outcome), isHeld(outcome) ? HELD : outcome.key_limited && LIMITED),
       h(
         "div",
         {},

@@ -1,7 +1,7 @@
 // Webhooks: groups whose member is an HTTP endpoint. A secret is shown once, and kept nowhere.
 
 import { get, path, query, request } from "./api.js";
-import { pauseButton, startField } from "./controls.js";
+import { pauseButton, settingsOf, startField } from "./controls.js";
 import { ask, confirm } from "./dialogs.js";
 import { h } from "./dom.js";
 import { number, plural, settingText, settingValue } from "./format.js";
@@ -42,16 +42,21 @@ const MODES = [
   ["", "Its group's, or shared"],
   ["shared", "shared: in any order"],
   ["keyed", "keyed: in order for each key"],
+  ["fair", "fair: keys take turns"],
 ];
 /** The label of each setting. A request names a duration without the "_ms". */
 const SETTINGS = {
   concurrency: "Calls in flight",
   rate: "Calls per second",
+  key_concurrency: "In flight per key",
+  key_rate: "Rate per key",
   timeout_ms: "Timeout",
   max_attempts: "Attempts",
   backoff_ms: "First retry delay",
   backoff_max_ms: "Longest retry delay",
 };
+/** The settings that may be empty. */
+const LIMITS = ["rate", "key_concurrency", "key_rate"];
 
 const routeOf = ({ topic, group }) => path`/topics/${topic}/groups/${group}/webhook`;
 const statusBadge = ({ status }) => badge(status.state, TONES[status.state]);
@@ -129,7 +134,7 @@ export async function webhook(params) {
         properties([
           ["URL", h("code", {}, hook.url)],
           ["Mode", hook.mode],
-          ...Object.entries(SETTINGS).map(([name, label]) => [
+          ...settingsOf(hook.mode, SETTINGS).map(([name, label]) => [
             label,
             settingText(name, hook[name]) || muted("no limit"),
           ]),
@@ -164,13 +169,13 @@ export async function webhook(params) {
 const settingFields = (hook = {}) => [
   field("URL", input("url", { type: "url", required: true, value: hook.url })),
   sideBySide(
-    Object.entries(SETTINGS).map(([name, label]) =>
+    settingsOf(hook.mode, SETTINGS).map(([name, label]) =>
       field(
         label,
         input(name, {
           value: settingText(name, hook[name]),
-          placeholder: name === "rate" ? "no limit" : "default",
-          required: hook.url && name !== "rate",
+          placeholder: LIMITS.includes(name) ? "no limit" : "default",
+          required: hook.url && !LIMITS.includes(name),
         }),
       ),
     ),
@@ -204,7 +209,7 @@ function parseHeaders(text) {
 /** Return the URL and settings that differ from those of `hook`, as a request's body. */
 function changes(fields, hook = {}) {
   const changed = Object.keys(SETTINGS).filter(
-    (name) => fields[name] !== settingText(name, hook[name]),
+    (name) => name in fields && fields[name] !== settingText(name, hook[name]),
   );
   return Object.fromEntries([
     ...(fields.url === hook.url ? [] : [["url", fields.url]]),
