@@ -58,7 +58,10 @@ async def stored(world, model):
         (one.partition, one.offset, to_hours(one.schedule_ts), one.payload)
         async for one in world.db.pending(TOPIC)
     ]
-    wanted = [(one.partition, one.offset, to_hours(to_ms(one.due)), one.content.payload) for one in model.pending()]
+    wanted = [
+        (one.partition, one.offset, to_hours(to_ms(one.due)), one.content.payload)
+        for one in model.pending()
+    ]
     expect("pending", found, wanted)
     replayed = {
         (one.partition, one.offset): (one.state, one.payload, one.meta.get("h"))

@@ -295,7 +295,9 @@ async def commit(block, effect):
             elif effect.verb == "reschedule":
                 tx.reschedule(TOPIC, content.id, key=content.key, at=to_ms(content.at))
             else:
-                tx.publish(TOPIC, content.payload, **event_fields(content), **_pending_options(effect))
+                tx.publish(
+                    TOPIC, content.payload, **event_fields(content), **_pending_options(effect)
+                )
     return bool(warnings)
 
 

@@ -144,7 +144,10 @@ class Generator:
             names = [name for name in self._weights if self._applies(name)]
             [name] = self._random.choices(names, [self._weights[name] for name in names])
             arguments = getattr(self, f"_{name}")()
-            yield "publish" if name in {"replace", "debounce", "keep", "repeat"} else name, arguments
+            yield (
+                "publish" if name in {"replace", "debounce", "keep", "repeat"} else name,
+                arguments,
+            )
             if self._has_schedules and self._aside.random() < 0.25:
                 yield "schedule", self._schedule()
             if self._aside.random() < 0.03:

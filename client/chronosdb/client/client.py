@@ -37,10 +37,11 @@ from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.publisher import (
+    ReusingCall,
     partition_finder,
     partition_of,
     publish_events,
-    replace_call,
+    reusing_call,
 )
 from chronosdb.client.publishing.shared_frames import SharedFrames
 from chronosdb.client.replay.options import ReplayOptions, check_follow, check_speed, replay_options
@@ -80,7 +81,7 @@ from chronosdb.wire.arguments import (
 )
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
-from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, Mode
+from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, IfPending, Mode
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.event import (
     Data,
@@ -110,6 +111,7 @@ from chronosdb.wire.messages import (
     TopicInfo,
 )
 from chronosdb.wire.retention import RetentionWarning, window_warning
+from chronosdb.wire.reuse import TransactAtLevel4, check_reuse, needs_level_4
 from chronosdb.wire.time_warning import warn_if_implausible
 
 T = TypeVar("T")
@@ -239,6 +241,8 @@ class Client:
         expires_after: Duration | None = None,
         acks: AckLevel | None = None,
         replace: bool = False,
+        max_wait: Duration | None = None,
+        if_pending: IfPending | None = None,
         idempotency_key: str | None = None,
     ) -> PublishResult:
         """Publish one event, and return once it is on disk.
@@ -261,9 +265,12 @@ class Client:
                 replicas, or "all" of them. Defaults to the topic's setting.
             replace: Store the event even if `message_id` is in use, and atomically cancel the
                 earlier event if it is still pending. Pass the same `key` as before.
-            idempotency_key: With `replace`, a name for this call. Repeating the call with the same
-                name and `message_id` within the dedup window returns the first result, and changes
-                nothing.
+            max_wait: With `replace`, the time within which the event or a replacement of it is due.
+            if_pending: "keep" stores nothing while `message_id` is pending, and otherwise a new
+                event, whatever the content.
+            idempotency_key: With `replace` or `if_pending`, a name for this call. Once the call has
+                stored its event, repeating it with the same name and `message_id` within the dedup
+                window returns the first result, and changes nothing.
 
         Raises:
             TypeError: both `at` and `after` or both expiry arguments are given, or a datetime is
@@ -271,12 +278,13 @@ class Client:
             InvalidArgument: a value exceeds its limit, or the event expires before it is due.
             NotFound: no such topic.
             Conflict: `message_id` is in use with different content, and `replace` is not set; or
-                the event to replace is pending under another key.
+                the event to replace or keep is pending under another key.
         """
+        reuses = replace or max_wait is not None or if_pending is not None
         event = new_event(
             payload_of(payload, json),
             # Assign the id now: it selects the partition and must be the same on every retry.
-            message_id=self._ids.take(1)[0] if message_id is None and not replace else message_id,
+            message_id=self._ids.take(1)[0] if message_id is None and not reuses else message_id,
             key=key,
             meta=meta,
             at=at,
@@ -285,9 +293,15 @@ class Client:
             expires_after=expires_after,
             now_ms=self._seams.now_ms,
         )
-        if replace or idempotency_key is not None:
+        if reuses or idempotency_key is not None:
             [result] = await self.publish_many(
-                topic, [event], acks=acks, replace=replace, idempotency_key=idempotency_key
+                topic,
+                [event],
+                acks=acks,
+                replace=replace,
+                max_wait=max_wait,
+                if_pending=if_pending,
+                idempotency_key=idempotency_key,
             )
             return result
         if not publish_hooks:
@@ -323,13 +337,15 @@ class Client:
         *,
         acks: AckLevel | None = None,
         replace: bool = False,
+        max_wait: Duration | None = None,
+        if_pending: IfPending | None = None,
         idempotency_key: str | None = None,
     ) -> list[PublishResult]:
         """Publish several events, and return one result per event, in order.
 
         The call is not atomic. Events are sent in per-partition batches of up to 1 MiB, and each
-        batch is stored atomically. After an error, retry with the same message ids. `acks`,
-        `replace` and `idempotency_key` are as for `publish`.
+        batch is stored atomically. After an error, retry with the same message ids. The
+        options are as for `publish`.
 
         If a batch fails, the error's `details` hold indices into `events`: "stored" (of which
         "duplicates" were stored before) and "unknown". The other events were not stored.
@@ -341,18 +357,25 @@ class Client:
         check_name("topic", topic)
         acks_level = check_acks(acks)
         batch = list(events)
-        call_id = replace_call(replace, idempotency_key, self._ids)
+        reusing = reusing_call(
+            check_reuse(replace, max_wait, if_pending), idempotency_key, self._ids
+        )
         if not (publish_hooks and batch):
-            return await self._publish_many(topic, batch, acks=acks_level, call_id=call_id)
+            return await self._publish_many(topic, batch, acks=acks_level, reusing=reusing)
         check_events(batch)
         with hooked(Publication(topic, batch)) as call:
             call.results = results = await self._publish_many(
-                topic, call.events, acks=acks_level, call_id=call_id
+                topic, call.events, acks=acks_level, reusing=reusing
             )
         return results
 
     async def _publish_many(
-        self, topic: str, batch: Sequence[Event], *, acks: int | None, call_id: bytes | None = None
+        self,
+        topic: str,
+        batch: Sequence[Event],
+        *,
+        acks: int | None,
+        reusing: ReusingCall | None = None,
     ) -> list[PublishResult]:
         # A wrong unit affects all events alike, so the first stands for the rest.
         if batch and isinstance(batch[0], Event) and batch[0].schedule_ts:
@@ -365,7 +388,7 @@ class Client:
             self._ids,
             shared=self._shared,
             acks=acks,
-            call_id=call_id,
+            reusing=reusing,
         )
 
     @asynccontextmanager
@@ -444,7 +467,9 @@ class Client:
             if not effects.count:
                 return None
             transaction_id = given or self._ids.token()
-            request = m.Transact(0, transaction_id, EffectList.encode([effects]))
+            encoded = EffectList.encode([effects])
+            kind = TransactAtLevel4 if needs_level_4(encoded) else m.Transact
+            request = kind(0, transaction_id, encoded)
             return warn_of_dropped(await self._cluster.call(request))
 
         return TransactionBlock(self._seams, commit)

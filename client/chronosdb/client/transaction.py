@@ -16,8 +16,8 @@ from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import check_name, due_time
 from chronosdb.wire.batch import NOW, RELATIVE
-from chronosdb.wire.effects import Verb, check_transaction_size
-from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.choices import IfPending
+from chronosdb.wire.effects import Verb, check_transaction_size, with_wait
 from chronosdb.wire.event import (
     Data,
     Duration,
@@ -31,6 +31,7 @@ from chronosdb.wire.event import (
 )
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.meta import encode_meta
+from chronosdb.wire.reuse import Reuse, check_reuse
 from chronosdb.wire.text import text_id
 
 #: It has no NullHandler, so that its warnings reach stderr even if logging is not configured.
@@ -115,6 +116,8 @@ class Transaction:
         expires_at: Time | None = None,
         expires_after: Duration | None = None,
         replace: bool = False,
+        max_wait: Duration | None = None,
+        if_pending: IfPending | None = None,
     ) -> str:
         """Add a publish, and return the event's message id. See `Client.publish`."""
         event = new_event(
@@ -128,26 +131,35 @@ class Transaction:
             expires_after=expires_after,
             now_ms=self._now_ms,
         )
-        return self._publish(topic, event, replace)
+        return self._publish(topic, event, check_reuse(replace, max_wait, if_pending))
 
     def publish_many(
-        self, topic: str, events: Iterable[Event], *, replace: bool = False
+        self,
+        topic: str,
+        events: Iterable[Event],
+        *,
+        replace: bool = False,
+        max_wait: Duration | None = None,
+        if_pending: IfPending | None = None,
     ) -> list[str]:
         """Add a publish for each event, and return their message ids."""
         check_events(batch := list(events))
-        return [self._publish(topic, event, replace) for event in batch]
+        reuse = check_reuse(replace, max_wait, if_pending)
+        return [self._publish(topic, event, reuse) for event in batch]
 
-    def _publish(self, topic: str, event: Event, replace: bool) -> str:
-        if replace and event.message_id is None:
-            raise InvalidArgument("replace=True needs the message_id of the event to replace")
-        is_named = event.message_id is not None and not replace
+    def _publish(self, topic: str, event: Event, reuse: Reuse | None) -> str:
+        if reuse and event.message_id is None:
+            raise reuse.missing_id()
+        is_named = event.message_id is not None and not reuse
         event = deferred(topic, event)
         name = event.message_id or self._ids.take(1)[0]
         due_ms = NOW if event.schedule_ts is None else event.schedule_ts
         flags = RELATIVE if event.relative or due_ms == NOW else 0
         body = event.key or b"", encode_meta(event.meta), event.payload
         row = Row(name.encode(), due_ms, *body, flags, event.expires_ts)
-        self._add(topic, Verb.REPLACE if replace else Verb.PUBLISH, row)
+        if reuse and reuse.max_wait_ms:
+            row = with_wait(row, reuse.max_wait_ms)
+        self._add(topic, reuse.verb if reuse else Verb.PUBLISH, row)
         if is_named:
             self._with_ids.add(topic)
         return name

@@ -340,7 +340,11 @@ def webhook_settings(
         check_count("concurrency", concurrency, 1, MAX_WEBHOOK_CONCURRENCY)
     if max_attempts is not None:
         check_control("max_attempts", max_attempts)
-    for name, limit in {"rate": rate, "key_rate": key_rate, "key_concurrency": key_concurrency}.items():
+    for name, limit in {
+        "rate": rate,
+        "key_rate": key_rate,
+        "key_concurrency": key_concurrency,
+    }.items():
         if limit not in (None, 0):
             check_control(name, limit)
     return WebhookSettings(

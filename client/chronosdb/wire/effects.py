@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from enum import IntEnum
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
-from chronosdb.wire.batch import BatchBuilder, EventBatch
+from chronosdb.wire.batch import BatchBuilder, EventBatch, Row, encode_batch
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import (
     MAX_TRANSACTION_BYTES,
@@ -23,11 +23,26 @@ class Verb(IntEnum):
     REPLACE = 1
     CANCEL = 2
     RESCHEDULE = 3
+    #: Publish regardless of deduplication, unless the id is pending. Needs feature level 4.
+    KEEP = 4
+    #: REPLACE, with `max_wait` in the first bytes of the payload. Needs feature level 4.
+    DEBOUNCE = 5
 
     @property
     def label(self) -> str:
         """The `group` header of a failed effect's dead letter. No consumer group has such a name."""
         return f"({self.name.lower()})"
+
+
+#: The verbs that store no event, and those that store one in the place of another.
+CHANGES: Final = frozenset({Verb.CANCEL, Verb.RESCHEDULE})
+REPLACEMENTS: Final = frozenset({Verb.REPLACE, Verb.DEBOUNCE})
+_WAIT_BYTES: Final = 8
+
+
+def with_wait(row: Row, max_wait_ms: int) -> Row:
+    """Return the row of a DEBOUNCE."""
+    return row._replace(payload=max_wait_ms.to_bytes(_WAIT_BYTES, "little") + row.payload)
 
 
 class Effects(NamedTuple):
@@ -44,6 +59,25 @@ class Effects(NamedTuple):
         if len(indices) == len(self.verbs):
             return self
         return Effects(bytes(map(self.verbs.__getitem__, indices)), self.batch.select(indices))
+
+    def unpacked(self) -> tuple[Effects, dict[int, int]]:
+        """Return the effects with each DEBOUNCE as a REPLACE, and their `max_wait` by index."""
+        if Verb.DEBOUNCE not in self.verbs:
+            return self, {}
+        batch = self.batch
+        waits_ms: dict[int, int] = {}
+        rows = []
+        for i, verb in enumerate(self.verbs):
+            payload = batch.payload(i)
+            if verb == Verb.DEBOUNCE:
+                waits_ms[i] = int.from_bytes(payload[:_WAIT_BYTES], "little")
+                payload = payload[_WAIT_BYTES:]
+            body = batch.key(i) or b"", batch.meta(i), payload
+            rows.append(
+                Row(batch.message_id(i), batch.due[i], *body, batch.flags[i], batch.expires(i))
+            )
+        verbs = self.verbs.replace(bytes([Verb.DEBOUNCE]), bytes([Verb.REPLACE]))
+        return Effects(verbs, EventBatch(encode_batch(rows))), waits_ms
 
     @classmethod
     def joined(cls, parts: Sequence[Effects]) -> Effects:

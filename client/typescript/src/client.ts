@@ -14,6 +14,8 @@ import { Worker } from "./worker/worker.js";
 
 export type Topic = Schemas["TopicInfo"];
 export type TopicOptions = Body<"PUT /topics/{topic}">;
+export type GroupControls = Schemas["GroupControls"];
+export type GroupOptions = Body<"PUT /topics/{topic}/groups/{group}">;
 export type CancelOutcome = "cancelled" | "partly_cancelled" | "already_fired" | "not_found";
 export type RescheduleOutcome = "rescheduled" | "cancelled" | "already_fired" | "not_found";
 
@@ -86,6 +88,20 @@ export class Client {
   /** Delete a topic with its events, groups and schedules. */
   async deleteTopic(topic: string): Promise<void> {
     await this.#api.call("DELETE /topics/{topic}", { path: { topic } });
+  }
+
+  /** Create a consumer group before its first worker, or confirm that it exists. */
+  async createGroup(topic: string, group: string, options: GroupOptions = {}): Promise<GroupControls> {
+    checkFields("the options", options, ["mode", "start"]);
+    const request = { path: { topic, group }, body: options };
+    return this.#api.call("PUT /topics/{topic}/groups/{group}", request);
+  }
+
+  /** Change some of a group's limits, such as `key_rate`, or retry settings. Null removes one. */
+  async updateGroup(topic: string, group: string, change: Schemas["GroupChange"]): Promise<GroupControls> {
+    checkFields("the change", change, ["settings"]);
+    const request = { path: { topic, group }, body: change };
+    return this.#api.call("PATCH /topics/{topic}/groups/{group}", request);
   }
 
   /** Publish an event, and resolve once it is durable. */

@@ -1,5 +1,6 @@
 export type { CancelOptions, CancelOutcome, Client, Filter, Lookup } from "./client.js";
 export type { ReplayOptions, RescheduleOutcome, Selection, Topic, TopicOptions } from "./client.js";
+export type { GroupControls, GroupOptions } from "./client.js";
 export { connect, type ConnectOptions } from "./connect.js";
 export type { Content, Key, Meta, NewContent } from "./content.js";
 export { ChronosError, type ErrorCode } from "./errors.js";

@@ -5,18 +5,22 @@ import type { Api, Schemas } from "./api.js";
 import { ChronosError, invalid } from "./errors.js";
 import { encodeEvent, withId, type NewEvent, type Published } from "./events.js";
 import { partitionOf } from "./partitioning.js";
-import { checkFields, objectName, shown } from "./values.js";
+import { checkFields, duration, objectName, shown, type Duration } from "./values.js";
 
 export interface PublishOptions {
   /** The replicas to wait for. The default is the topic's setting. */
   acks?: "leader" | "quorum" | "all";
   /** Whether to replace a pending event that has the same id. */
   replace?: boolean;
+  /** With `replace`, the time within which the event or a replacement of it is due. */
+  max_wait?: Duration;
+  /** Store nothing while the id is pending, and otherwise a new event. */
+  if_pending?: "keep";
 }
 
 interface Entry {
   json: string;
-  options: PublishOptions & { idempotency_key?: string };
+  options: Omit<PublishOptions, "max_wait"> & { max_wait?: string; idempotency_key?: string };
   queuedAt: number;
   resolve(result: Published): void;
   reject(error: unknown): void;
@@ -104,8 +108,11 @@ export class Publisher {
     }
   }
 
-  #queue(topic: string, { acks, replace }: PublishOptions, json: string): Promise<Published> {
-    const options = { acks, replace, idempotency_key: replace ? randomUUID() : undefined };
+  #queue(topic: string, given: PublishOptions, json: string): Promise<Published> {
+    const { acks, replace, if_pending } = given;
+    const max_wait = duration("max_wait", given.max_wait);
+    const idempotency_key = replace || if_pending ? randomUUID() : undefined;
+    const options = { acks, replace, max_wait, if_pending, idempotency_key };
     const lane = this.#lanes.get(topic) ?? { topic, waiting: [] };
     if (!this.#lanes.has(topic)) {
       this.#lanes.set(topic, lane);
@@ -209,7 +216,11 @@ export class Publisher {
 
   #request({ topic }: Lane, entries: Entry[]) {
     const { hasLevel4 } = this.#api;
-    const events = entries.map((entry) => (hasLevel4 ? withOptions(entry) : entry.json));
+    const events = entries.map((entry) => {
+      // An older node refuses these two options, which is better than losing them.
+      const { max_wait, if_pending } = entry.options;
+      return hasLevel4 || max_wait || if_pending ? withOptions(entry) : entry.json;
+    });
     const { acks, replace } = entries[0]?.options ?? {};
     const query = hasLevel4 ? { retry: false } : { acks, replace };
     return { path: { topic }, query, body: `{"events":[${events.join(",")}]}` };
@@ -248,12 +259,13 @@ function resolveStored(entries: Entry[], error: ChronosError): Entry[] {
 
 function checkOptions(topic: string, options: PublishOptions): void {
   objectName("topic", topic);
-  checkFields("the options", options, ["acks", "replace"]);
+  checkFields("the options", options, ["acks", "replace", "max_wait", "if_pending"]);
 }
 
-function encode(event: NewEvent, { replace }: PublishOptions): string {
+function encode(event: NewEvent, { replace, if_pending }: PublishOptions): string {
   const json = encodeEvent(event);
   if (replace && event.id === undefined) throw invalid("replace needs the id of the event");
+  if (if_pending && event.id === undefined) throw invalid("if_pending needs the id of the event");
   return json;
 }
 

@@ -62,12 +62,12 @@ from chronosdb.raft.machine.features import (
     required_level,
 )
 from chronosdb.raft.machine.result import Result, Status
-from chronosdb.raft.machine.settings import KEY_CONTROLS
 from chronosdb.raft.machine.settings import (
     CLUSTER_SETTINGS,
     FORKED_SETTING,
     GROUP_SETTINGS,
     INSTANCE_SETTING,
+    KEY_CONTROLS,
     TOPIC_SETTINGS,
     Settings,
     settings_problem,

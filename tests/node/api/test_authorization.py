@@ -33,6 +33,8 @@ SPEC = m.ScheduleSpec("idle", b"", None, b"", DAILY, "all")
 #: Each request that has a response, and the permissions that it needs.
 REQUESTS = [
     (m.Publish(0, "idle", 0, BATCH), "publish topic idle"),
+    (m.Debounce(0, "idle", 0, BATCH, b"d" * 16), "publish topic idle, change topic idle"),
+    (m.KeepPending(0, "idle", 0, BATCH, b"k" * 16), "publish topic idle"),
     (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
     (
         m.Commit(0, "t", "g", 0, SUBSCRIPTION, 0, RUNS, bytes(16), EFFECTS),

@@ -86,7 +86,9 @@ def resume(app: App, topic: str, name: str) -> None:
 @click.argument("name", metavar="GROUP")
 @click.option("--rate", type=float, help="Most deliveries per second, to all members together.")
 @click.option("--concurrency", type=int, help="Most unacked events, in all members together.")
-@click.option("--key-rate", type=float, help="Most deliveries per second of each key (fair groups).")
+@click.option(
+    "--key-rate", type=float, help="Most deliveries per second of each key (fair groups)."
+)
 @click.option("--key-concurrency", type=int, help="Most unacked events of each key (fair groups).")
 @click.option(
     "--set",
@@ -177,7 +179,9 @@ def show(app: App, topic: str, name: str) -> None:
     if full := [str(row.partition) for row in info.partitions if row.look_ahead_full]:
         details.append(("look-ahead", f"full in partitions {', '.join(full)}: later events wait"))
     if limited := sum(row.limited_keys for row in info.partitions):
-        details.append(("limited", f"events of {counted(limited, 'key')} wait for their key's limit"))
+        details.append(
+            ("limited", f"events of {counted(limited, 'key')} wait for their key's limit")
+        )
     app.output.key_values(details)
     app.output.text([""])
     app.output.table(

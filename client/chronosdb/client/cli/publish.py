@@ -20,7 +20,8 @@ from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire.arguments import ACKS
-from chronosdb.wire.choices import AckLevel
+from chronosdb.wire.choices import AckLevel, IfPending
+from chronosdb.wire.reuse import check_reuse
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import format_time, is_now, parse_delay_ms
 
@@ -112,6 +113,16 @@ def _parse_import_id(text: str) -> str:
     is_flag=True,
     help="Replace the event that has the same id, instead of reporting a duplicate or conflict.",
 )
+@click.option(
+    "--max-wait",
+    metavar="DURATION",
+    help="With --replace: the time within which the event or a replacement of it is due.",
+)
+@click.option(
+    "--if-pending",
+    type=click.Choice(["keep"]),
+    help="Store nothing while the id is pending, and otherwise a new event.",
+)
 @click.option("--key", help="Partitioning key. Events with the same key go to the same partition.")
 @click.option(
     "--meta",
@@ -198,14 +209,23 @@ def publish(
     import_id: str | None,
     acks: AckLevel | None,
     replace: bool,
+    max_wait: str | None,
+    if_pending: IfPending | None,
     **event_options: Any,
 ) -> None:
     """Publish one event or a file of events."""
+    check_reuse(replace, max_wait, if_pending)
+    how: dict[str, Any] = {
+        "acks": acks,
+        "replace": replace,
+        "max_wait": max_wait,
+        "if_pending": if_pending,
+    }
     if source is None:
         if names := _given(_FILE_OPTIONS):
             raise click.UsageError(f"{names} can be used only with --file.")
         _check_payload(app, event_options["payload"])
-        _publish_one(app, topic, acks=acks, replace=replace, **event_options)
+        _publish_one(app, topic, **how, **event_options)
         return
     if names := _given(_EVENT_OPTIONS):
         raise click.UsageError(
@@ -225,7 +245,7 @@ def publish(
     if dry_run:
         check_file(app, topic, file, skip=skip)
     else:
-        publish_file(app, topic, file, skip=skip, import_id=import_id, acks=acks, replace=replace)
+        publish_file(app, topic, file, skip=skip, import_id=import_id, **how)
 
 
 def _given(names: Sequence[str]) -> str:
@@ -263,10 +283,11 @@ def _publish_one(
     message_id: str | None,
     key: str | None,
     meta: tuple[tuple[str, str], ...],
-    acks: AckLevel | None,
-    replace: bool,
+    **how: Any,
 ) -> None:
-    if replace and message_id is None:
+    if how["if_pending"] and message_id is None:
+        raise click.UsageError("--if-pending needs the --id of the event to keep.")
+    if how["replace"] and message_id is None:
         raise click.UsageError("--replace needs the --id of the event to replace.")
     if at_ms is not None and after_ms is not None:
         raise click.UsageError("--at and --after cannot be combined.")
@@ -286,19 +307,21 @@ def _publish_one(
             expires_after=_seconds(expires_after_ms),
             now_ms=lambda: now_ms,
         )
-        [result] = await db.publish_many(topic, [event], acks=acks, replace=replace)
+        [result] = await db.publish_many(topic, [event], **how)
         return result, now_ms if event.schedule_ts is None else event.schedule_ts
 
-    _show(app, *app.run(send))
+    _show(app, *app.run(send), max_wait=how["max_wait"])
 
 
-def _show(app: App, result: PublishResult, due_ms: int) -> None:
+def _show(app: App, result: PublishResult, due_ms: int, max_wait: str | None) -> None:
     """Print the result of a publish. A duplicate keeps the original's due time, unknown here."""
     if app.json:
         app.output.json(struct_json(result) | {"schedule_ts": None if result.duplicate else due_ms})
         return
     state = f", {result.state}" if result.state else ""
     due = f"due {format_time(due_ms)}{' (now)' if due_ms <= Seams().now_ms() else ''}"
+    if max_wait is not None:
+        due += f", or {max_wait} after the burst began if that is earlier"
     place = f"partition {result.partition}  offset {result.offset}"
     outcome = f"(duplicate: already stored{state})" if result.duplicate else due
     app.output.text([f"{result.message_id}  {place}  {outcome}"])

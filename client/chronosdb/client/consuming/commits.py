@@ -35,6 +35,7 @@ from chronosdb.wire.errors import (
     Overloaded,
 )
 from chronosdb.wire.limits import MAX_TRANSACTION_TOPICS
+from chronosdb.wire.reuse import TransactAtLevel4, needs_level_4
 
 #: Limits of a merged request. Even if each effect has its own topic, the request is valid.
 _MERGED_EFFECTS: Final = MAX_TRANSACTION_TOPICS
@@ -140,6 +141,8 @@ class CommitSender:
             connection, subscription = await self._route(slices, where)
             fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
             try:
+                if needs_level_4(effects):
+                    connection.require(TransactAtLevel4.level, TransactAtLevel4.feature)
                 reply = connection.send_request(
                     lambda n: m.Commit(n, *fields, leases, token, effects)
                 )

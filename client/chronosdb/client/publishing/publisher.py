@@ -33,10 +33,18 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import check_text
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.messages.events import states_of
+from chronosdb.wire.reuse import REPLACE, Reuse
 
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
 _KEY_CHARS: Final = 256
+
+
+class ReusingCall(NamedTuple):
+    """A call with `replace` or `if_pending`, and what identifies it and its repeats."""
+
+    reuse: Reuse
+    id: bytes
 
 
 class _Piece(NamedTuple):
@@ -57,12 +65,12 @@ async def publish_events(
     *,
     shared: SharedFrames,
     acks: int | None,
-    call_id: bytes | None = None,
+    reusing: ReusingCall | None = None,
 ) -> list[PublishResult]:
     """Publish `events` to their partitions, and return one result per event, in order.
 
-    Ids are assigned before the first attempt, so retries never store an event twice. With a
-    `call_id` from `replace_call`, the events replace those that have their ids.
+    Ids are assigned before the first attempt, so retries never store an event twice. With
+    `reusing`, the events replace or keep those that have their ids.
 
     Raises:
         NotFound: no such topic.
@@ -71,10 +79,10 @@ async def publish_events(
     if not events:
         return []
     columns = columns_of(events, new_ids)
-    if call_id is not None and any(event.message_id is None for event in events):
-        raise InvalidArgument("replace=True needs the message_id of every event to replace")
+    if reusing is not None and any(event.message_id is None for event in events):
+        raise reusing.reuse.missing_id("every event")
     return await topics.routed(
-        topic, partial(_publish, cluster, topic, columns, acks, shared=shared, call_id=call_id)
+        topic, partial(_publish, cluster, topic, columns, acks, shared=shared, reusing=reusing)
     )
 
 
@@ -86,20 +94,20 @@ async def _publish(
     partitions: int,
     *,
     shared: SharedFrames,
-    call_id: bytes | None,
+    reusing: ReusingCall | None,
 ) -> list[PublishResult]:
     pieces: list[_Piece] = []
     widest = columns.widest
     for number, group in columns.by_partition(partitions).items():
         nbytes = widest * len(group)
-        if call_id is None and nbytes <= SMALL_BATCH_BYTES:
+        if reusing is None and nbytes <= SMALL_BATCH_BYTES:
             small = SmallBatch(Partition(topic, number), partitions, acks, columns, group, nbytes)
             pieces.append(_Piece(number, group, small))
         else:
             pieces += (_Piece(number, indices) for indices in columns.cut(group))
-    requests = _requests(topic, partitions, columns, pieces, acks, call_id=call_id)
+    requests = _requests(topic, partitions, columns, pieces, acks, reusing=reusing)
     # A retry can overtake a pipelined request, and the last replacement of an id must win.
-    one_by_one = call_id is not None and len(set(columns.ids)) < len(columns.ids)
+    one_by_one = reusing is not None and len(set(columns.ids)) < len(columns.ids)
     outcomes: list[m.Published | ChronosError | None] = []
     try:
         responses = await cluster.call_all(
@@ -141,7 +149,7 @@ def _requests(
     pieces: Sequence[_Piece],
     acks: int | None,
     *,
-    call_id: bytes | None,
+    reusing: ReusingCall | None,
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """Yield publish requests, encoding each only when it can be sent."""
     for piece in pieces:
@@ -150,22 +158,28 @@ def _requests(
             continue
         partition = Partition(topic, piece.partition)
         batch = memoryview(columns.encode(piece.indices))
-        token = b""
-        if call_id is not None:
-            token = replace_token(call_id, piece.indices[0], picked(columns.ids, piece.indices))
-        yield partition, publish_request(partition, partitions, batch, acks, token), len(batch)
+        if reusing is None:
+            request = publish_request(partition, partitions, batch, acks)
+        else:
+            token = replace_token(reusing.id, piece.indices[0], picked(columns.ids, piece.indices))
+            request = publish_request(
+                partition, partitions, batch, acks, token, reuse=reusing.reuse
+            )
+        yield partition, request, len(batch)
 
 
-def replace_call(replace: bool, idempotency_key: str | None, new_ids: IdGenerator) -> bytes | None:
-    """Return what identifies a replacing call and its repeats, or None if it does not replace."""
+def reusing_call(
+    reuse: Reuse | None, idempotency_key: str | None, new_ids: IdGenerator
+) -> ReusingCall | None:
+    """Identify a call that reuses ids. Return None for a plain publish."""
     if idempotency_key is None:
-        return new_ids.token() if replace else None
-    if not (replace and check_text("idempotency_key", idempotency_key, _KEY_CHARS)):
+        return ReusingCall(reuse, new_ids.token()) if reuse else None
+    if not (reuse and check_text("idempotency_key", idempotency_key, _KEY_CHARS)):
         raise InvalidArgument(
-            "idempotency_key must not be empty, and needs replace=True;"
+            "idempotency_key must not be empty, and needs replace=True or if_pending;"
             " otherwise message_id alone makes a publish idempotent"
         )
-    return idempotency_key.encode()
+    return ReusingCall(reuse, idempotency_key.encode())
 
 
 def replace_token(call_id: bytes, first: int, ids: Iterable[bytes]) -> bytes:
@@ -180,15 +194,17 @@ def publish_request(
     batch: memoryview,
     acks: int | None = None,
     token: bytes = b"",
+    *,
+    reuse: Reuse = REPLACE,
 ) -> RequestFactory:
     """Return a function that builds a publish request for a batch, given a request id.
 
     `partitions` is the number of partitions that the client believes the topic has. With a `token`,
-    the request replaces events.
+    the request reuses ids.
     """
     topic, number = partition
     if token:
-        return lambda request: m.Replace(request, topic, number, batch, token, acks, partitions)
+        return lambda request: reuse.request(request, topic, number, batch, token, acks, partitions)
     return lambda request: m.Publish(request, topic, number, batch, acks, partitions)
 
 

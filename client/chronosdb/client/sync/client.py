@@ -21,7 +21,7 @@ from chronosdb.client.network.tls import Tls
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
 from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.new_event import new_event
-from chronosdb.client.publishing.publisher import replace_call
+from chronosdb.client.publishing.publisher import reusing_call
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.errors import client_closed
 from chronosdb.client.runtime.threads import new_lock
@@ -34,11 +34,12 @@ from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.client.transaction import Transaction
 from chronosdb.wire.arguments import BUFFER_BYTES, check_acks, check_name
-from chronosdb.wire.choices import AckLevel, Mode
+from chronosdb.wire.choices import AckLevel, IfPending, Mode
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.messages import TopicInfo
+from chronosdb.wire.reuse import check_reuse
 
 
 def connect(
@@ -231,6 +232,8 @@ class SyncClient(SyncWrapper[Client]):
         expires_after: Duration | None = None,
         acks: AckLevel | None = None,
         replace: bool = False,
+        max_wait: Duration | None = None,
+        if_pending: IfPending | None = None,
         idempotency_key: str | None = None,
     ) -> PublishResult:
         """Publish an event, and wait until it is on disk; see `Client.publish`."""
@@ -248,13 +251,18 @@ class SyncClient(SyncWrapper[Client]):
                 expires_after=expires_after,
                 acks=acks,
                 replace=replace,
+                max_wait=max_wait,
+                if_pending=if_pending,
                 idempotency_key=idempotency_key,
             )
         client = self._wrapped
         ids, seams = client._ids, client._seams  # noqa: SLF001 - not public
+        reuse = check_reuse(replace, max_wait, if_pending)
+        if reuse and message_id is None:
+            raise reuse.missing_id("every event")
         event = new_event(
             payload_of(payload, json),
-            message_id=ids.take(1)[0] if message_id is None and not replace else message_id,
+            message_id=ids.take(1)[0] if message_id is None else message_id,
             key=key,
             meta=meta,
             at=at,
@@ -263,14 +271,12 @@ class SyncClient(SyncWrapper[Client]):
             expires_after=expires_after,
             now_ms=seams.now_ms,
         )
-        call_id = replace_call(replace, idempotency_key, ids)
-        if event.message_id is None:
-            return self._publish_on_loop(topic, b"", replace=True)  # It reports the mistake.
+        reusing = reusing_call(reuse, idempotency_key, ids)
         publish, level = direct.publish, check_acks(acks)
         if not publish_hooks:
-            return publish(check_name("topic", topic), event, level, call_id)
+            return publish(check_name("topic", topic), event, level, reusing)
         with hooked(Publication(check_name("topic", topic), [event])) as call:
-            call.results = [publish(topic, call.events[0], level, call_id)]
+            call.results = [publish(topic, call.events[0], level, reusing)]
         return call.results[0]
 
     def _direct(self) -> DirectPublisher | None:

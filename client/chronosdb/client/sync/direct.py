@@ -13,7 +13,7 @@ from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.network.loan import Loan
 from chronosdb.client.publishing.auto_batching import Destination, FirstAttempt, row_of
-from chronosdb.client.publishing.publisher import partition_of, replace_token, results
+from chronosdb.client.publishing.publisher import ReusingCall, partition_of, replace_token, results
 from chronosdb.client.results import PublishResult
 from chronosdb.client.runtime.threads import has_greenlets
 from chronosdb.client.sync.bridge import Bridge
@@ -34,9 +34,9 @@ class DirectPublisher:
         self._loans: dict[str, tuple[Connection, Loan]] = {}
 
     def publish(
-        self, topic: str, event: Event, acks: int | None, call_id: bytes | None
+        self, topic: str, event: Event, acks: int | None, reusing: ReusingCall | None
     ) -> PublishResult:
-        """Publish an event that has an id, replacing if there is a `call_id`; see `Client.publish`."""
+        """Publish an event that has an id; see `Client.publish`."""
         assert event.message_id is not None
         first = None
         if leaders := self._cluster.leaders.peek(topic):
@@ -45,17 +45,17 @@ class DirectPublisher:
             if connection and loan and not loan.is_ending and self._bridge.can_wait:
                 batch = memoryview(encode_single(row_of(event)))
                 target = loan.reply.request, topic, number, batch
-                if call_id is None:
+                if reusing is None:
                     outcome = loan.call(m.Publish(*target, acks, len(leaders)))
                 else:
-                    token = replace_token(call_id, 0, [event.message_id.encode()])
-                    outcome = loan.call(m.Replace(*target, token, acks, len(leaders)))
+                    token = replace_token(reusing.id, 0, [event.message_id.encode()])
+                    outcome = loan.call(reusing.reuse.request(*target, token, acks, len(leaders)))
                 if isinstance(outcome, m.Published):
                     return results([event.message_id], number, outcome)[0]
                 if outcome is not None:
                     to = Destination(Partition(topic, number), len(leaders), acks)
                     first = FirstAttempt(to, (connection, outcome))
-        return self._bridge.call(partial(self._on_loop, topic, event, acks, first, call_id))
+        return self._bridge.call(partial(self._on_loop, topic, event, acks, first, reusing))
 
     async def _on_loop(
         self,
@@ -63,12 +63,12 @@ class DirectPublisher:
         event: Event,
         acks: int | None,
         first: FirstAttempt | None,
-        call_id: bytes | None,
+        reusing: ReusingCall | None,
     ) -> PublishResult:
-        if call_id is None:
+        if reusing is None:
             result = await self._publish(topic, event, acks, first)
         else:  # The token is that of any first attempt, so the node replaces only once.
-            [result] = await self._publish_many(topic, [event], acks=acks, call_id=call_id)
+            [result] = await self._publish_many(topic, [event], acks=acks, reusing=reusing)
         # A greenlet that blocked in a socket call would stop all others.
         if not has_greenlets():
             connection = self._cluster.open(Partition(topic, result.partition))

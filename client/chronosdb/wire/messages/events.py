@@ -8,7 +8,7 @@ from msgspec import Meta
 
 from chronosdb.wire.choices import EventState, FoundState
 from chronosdb.wire.errors import ProtocolError
-from chronosdb.wire.limits import MAX_MESSAGE_ID_BYTES
+from chronosdb.wire.limits import MAX_DELAY_MS, MAX_MESSAGE_ID_BYTES
 from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Millis, PartitionRequest
 
 #: The replicas that must store a write: 0 the leader, 1 a quorum, 2 all in-sync replicas.
@@ -56,6 +56,22 @@ class Replace(PartitionRequest[Published], frozen=True, array_like=True, tag=140
     token: RequestToken
     acks: Acks | None = None
     partitions: ChosenOf = 0
+
+
+class Debounce(Replace, frozen=True, array_like=True, tag=144):
+    """A `Replace` whose events, and their later replacements, are due within `max_wait_ms`."""
+
+    level = 4
+    feature = "max_wait"
+
+    max_wait_ms: Annotated[int, Meta(ge=1, le=MAX_DELAY_MS)] = 1
+
+
+class KeepPending(Replace, frozen=True, array_like=True, tag=145):
+    """Store those events of a batch whose ids are not pending. The others are duplicates."""
+
+    level = 4
+    feature = "if_pending"
 
 
 def states_of(response: Published, count: int) -> list[EventState | None]:

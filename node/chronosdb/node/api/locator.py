@@ -29,7 +29,7 @@ from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import EventsFound, FindEvents
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch, Row, encode_batch, partition_for
-from chronosdb.wire.effects import Effects, Verb
+from chronosdb.wire.effects import CHANGES, REPLACEMENTS, Effects, Verb
 from chronosdb.wire.errors import ChronosError, Overloaded
 from chronosdb.wire.routing import IdSearch
 
@@ -69,7 +69,7 @@ class Locator:
         batch, count = effects.batch, topic.partitions
         ids, changes = (
             batch.ids(),
-            [i for i, verb in enumerate(effects.verbs) if verb >= Verb.CANCEL],
+            [i for i, verb in enumerate(effects.verbs) if verb in CHANGES],
         )
         searches = {i: IdSearch(batch.key(i), ids[i], count) for i in changes}
         at_home, elsewhere = set[int](), defaultdict[int, list[int]](list)
@@ -95,10 +95,10 @@ class Locator:
 
     async def displaced(self, topic: TopicInfo, effects: Effects) -> dict[int, Effects]:
         """Return, by partition, the cancels of replaced events that are outside their homes."""
-        if not (self.may_be_displaced(topic) and Verb.REPLACE in effects.verbs):
+        if not self.may_be_displaced(topic) or REPLACEMENTS.isdisjoint(effects.verbs):
             return {}
         batch, silent = effects.batch, set[str]()
-        rows = [i for i, verb in enumerate(effects.verbs) if verb == Verb.REPLACE]
+        rows = [i for i, verb in enumerate(effects.verbs) if verb in REPLACEMENTS]
         at_home = await self._at_home(topic, batch, rows, silent)
         # A replacement that its home will refuse must not cancel anything.
         missing = sorted(set(rows).difference(dict(at_home.places), at_home.taken))

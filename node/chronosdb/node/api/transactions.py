@@ -17,6 +17,7 @@ from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time, timeout_error
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.relay_records import entries_of
+from chronosdb.node.partition.writing.deadlines import check_wait
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, Transaction
@@ -26,10 +27,11 @@ from chronosdb.node.runtime.future import Future, await_callback
 from chronosdb.raft import TopicInfo
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import Effects, Verb, check_transaction_size
+from chronosdb.wire.effects import CHANGES, Effects, check_transaction_size
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
-from chronosdb.wire.limits import MAX_ACK_RUNS
+from chronosdb.wire.limits import MAX_ACK_RUNS, MAX_DELAY_MS
 from chronosdb.wire.messages.transactions import MAX_LISTED_DROPS
+from chronosdb.wire.reuse import Reuse
 
 #: The longest that a transaction without an input event waits for its effects to become visible.
 _FLUSH_S: Final = 1.0
@@ -45,7 +47,8 @@ class Transactions:
         self._locator = locator
         self._now_ms = now_ms
         broker.router.serve(ForwardTransact, self._transact_here)
-        broker.router.serve(m.Replace, self._replace_here)
+        for kind in (m.Replace, m.Debounce, m.KeepPending):
+            broker.router.serve(kind, self._replace_here)
 
     async def commit(
         self, leader: Partition, token: bytes, inputs: Inputs, effects: Sequence[m.TopicEffects]
@@ -66,16 +69,20 @@ class Transactions:
         outcome: PublishOutcome,
         acks: int | None,
         token: bytes,
+        *,
+        reuse: Reuse,
     ) -> None:
         """Queue a replacement. Events that are in other partitions are cancelled as its effects."""
         topic = self._broker.topic(leader.id.topic)
-        effects = Effects(bytes([Verb.REPLACE]) * batch.count, batch)
+        effects = Effects(bytes([reuse.verb]) * batch.count, batch)
         entries = [
             entry
             for index, cancels in (await self._locator.displaced(topic, effects)).items()
             for entry in entries_of(_log(topic, index), cancels, leader.transaction_bytes)
         ]
-        submit = partial(leader.publish, batch, acks=acks, token=token, elsewhere=entries)
+        submit = partial(
+            leader.publish, batch, acks=acks, token=token, reuse=reuse, elsewhere=entries
+        )
         if not entries:
             submit(outcome)
             return
@@ -96,7 +103,10 @@ class Transactions:
 
     async def _replace_here(self, leader: Partition, request: m.Replace) -> m.Published:
         done = Future[Placement | ChronosError]()
-        await self.replace(leader, EventBatch(request.batch), done.set, request.acks, request.token)
+        batch = EventBatch(request.batch)
+        await self.replace(
+            leader, batch, done.set, request.acks, request.token, reuse=Reuse.of(request)
+        )
         with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
             if isinstance(placement := await done.get(), ChronosError):
                 raise placement
@@ -144,16 +154,17 @@ class Transactions:
             raise InvalidArgument("a transaction must list all its effects on a topic together")
         checked, copies = [], 0
         for one in all_effects:
-            topic, effects = self._broker.topic(one.topic), _decoded(one)
+            topic = self._broker.topic(one.topic)
+            effects, max_wait_ms = _decoded(one)
+            if max_wait_ms:
+                check_wait(max_wait_ms, topic.name, self._broker.dedup_window_ms(topic.name))
             if max_delay_ms := self._broker.max_delay_ms(topic.name):
                 Limits(topic.name, max_delay_ms, 0).check_due(
                     max(effects.batch.due), self._now_ms()
                 )
             if topic.partitions > 1:
                 rows = zip(effects.verbs, effects.batch.key_len, strict=True)
-                copies += topic.partitions * sum(
-                    verb >= Verb.CANCEL and not key for verb, key in rows
-                )
+                copies += topic.partitions * sum(verb in CHANGES and not key for verb, key in rows)
             checked.append((topic, effects))
         if copies > COPIES_MAX:
             raise InvalidArgument(
@@ -188,12 +199,17 @@ def _check_size(effects: Sequence[m.TopicEffects]) -> None:
     check_transaction_size(len(effects), count, nbytes)
 
 
-def _decoded(one: m.TopicEffects) -> Effects:
+def _decoded(one: m.TopicEffects) -> tuple[Effects, int]:
+    """Validate a topic's effects, and return them with their longest `max_wait`, or 0."""
     batch = EventBatch(one.batch)
-    batch.check_limits()
     if len(one.verbs) != batch.count:
         raise InvalidArgument(f"each effect on topic {one.topic!r} needs exactly one verb")
+    effects = Effects(one.verbs, batch)
+    unpacked, waits_ms = effects.unpacked()
+    unpacked.batch.check_limits()
+    if not all(0 < wait_ms <= MAX_DELAY_MS for wait_ms in waits_ms.values()):
+        raise InvalidArgument(f"max_wait must be 1 to {MAX_DELAY_MS} ms")
     for i, verb in enumerate(one.verbs):
-        if verb >= Verb.CANCEL and (batch.payload_len[i] or batch.meta_len[i]):
+        if verb in CHANGES and (batch.payload_len[i] or batch.meta_len[i]):
             raise InvalidArgument("a cancel or reschedule takes neither a payload nor headers")
-    return Effects(one.verbs, batch)
+    return effects, max(waits_ms.values(), default=0)

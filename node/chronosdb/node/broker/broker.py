@@ -428,6 +428,10 @@ class Broker:
         """Return the retry policy for a topic's deliveries."""
         return policy_for(self._defaults.retry, topic, self.topic(topic).settings)
 
+    def dedup_window_ms(self, topic: str) -> int:
+        """Return how long a topic remembers ids and receipts, or raise NotFound."""
+        return options_for(self._defaults.commit, self.topic(topic).settings).dedup_window_ms
+
     def max_delay_ms(self, topic: str) -> int:
         """Return how far ahead a topic's events may be due (0: no limit), or raise NotFound."""
         return options_for(self._defaults.commit, self.topic(topic).settings).max_delay_ms

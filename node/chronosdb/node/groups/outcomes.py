@@ -91,7 +91,12 @@ class OutcomeReader:
         self._now_ms = now_ms
 
     def outcome(
-        self, group: str, position: int, key: bytes | None, expires_ms: int | None, marks: Sequence[Mark]
+        self,
+        group: str,
+        position: int,
+        key: bytes | None,
+        expires_ms: int | None,
+        marks: Sequence[Mark],
     ) -> GroupOutcome:
         """Return an event's outcome without its failures. The group must exist."""
         leader, queue = self._leader, self._leader.queue(group)

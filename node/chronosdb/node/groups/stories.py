@@ -98,7 +98,9 @@ class Stories:
                 lsns += failure_lsns(last)
             if name in leader.groups:
                 expires_ms = stored.batch.expires(row) if len(positions) == 1 else None
-                outcome = reader.outcome(name, positions[-1], stored.batch.key(row), expires_ms, last)
+                outcome = reader.outcome(
+                    name, positions[-1], stored.batch.key(row), expires_ms, last
+                )
                 if modes.get(name) == KAFKA_MODE:  # It has only its committed offset.
                     is_done = leader.groups[name].cursor.is_settled(firing.position)
                     outcome = m.GroupOutcome(name, "acked" if is_done else "waiting")
@@ -163,7 +165,9 @@ class Stories:
             own = await marks.of(group, positions[n])
             if group not in leader.groups:
                 break
-            outcome = reader.outcome(group, positions[n], page.batch.key(i), page.batch.expires(i), own)
+            outcome = reader.outcome(
+                group, positions[n], page.batch.key(i), page.batch.expires(i), own
+            )
             states = (request.state,) if request.state else ("running", "retrying")
             if outcome.state in states and leader.may_show(due.offsets.item(n)):
                 rows.append(as_published(page.batch, i)[1]._replace(due_ms=due.due_ms.item(n)))

@@ -40,6 +40,8 @@ from chronosdb.node.partition.writing.changes import (
 from chronosdb.node.partition.writing.commit_loop import CommitLoop
 from chronosdb.node.partition.writing.committer import CommitOptions, Committer
 from chronosdb.node.partition.writing.counters import Counters
+from chronosdb.node.partition.writing.deadlines import check_wait
+from chronosdb.node.partition.writing.effects import RECEIPT_BYTES
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.produce import ProduceProposal, Sequenced
 from chronosdb.node.partition.writing.proposals import (
@@ -67,6 +69,7 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument, NotLeader, Over
 from chronosdb.wire.letters import SUFFIX
 from chronosdb.wire.messages import REDRIVE_GROUP, LogName
 from chronosdb.wire.retention import CLEANUP
+from chronosdb.wire.reuse import REPLACE, Reuse
 from chronosdb.wire.single import SingleEvent
 
 
@@ -371,11 +374,13 @@ class Partition:
         outcome: PublishOutcome,
         acks: int | None = None,
         token: bytes = b"",
+        reuse: Reuse = REPLACE,
+        *,
         elsewhere: Sequence[Entry] = (),
     ) -> None:
         """Store a batch, and call `outcome` once it is as durable as `acks` requires.
 
-        With a `token`, which identifies the request, the events replace those with the same ids.
+        With a `token`, which identifies the request, the events `reuse` the ids of earlier ones.
         The same record then queues the cancels `elsewhere`, for other partitions.
 
         Raises:
@@ -383,8 +388,11 @@ class Partition:
             Overloaded: the write queue is full.
             NotLeader: this node no longer leads the partition.
         """
-        # A replacement also logs its token and the offsets that it cancels.
-        nbytes = len(batch.blob) + (128 + 8 * batch.count if token else 0)
+        nbytes = len(batch.blob)
+        if token:  # It also logs its token, the offsets that it cancels, and receipts of events.
+            check_wait(reuse.max_wait_ms, self.id.topic, self.dedup_window_ms)
+            has_receipts = reuse != REPLACE or self._state.receipts.has_deadlines
+            nbytes += 128 + (8 + RECEIPT_BYTES * has_receipts) * batch.count
         for entry in elsewhere:
             nbytes += 512 + len(entry.verbs) + len(entry.batch)
         if nbytes > self._max_batch_bytes:
@@ -394,7 +402,7 @@ class Partition:
         try:
             wanted = self._acks if acks is None else Acks(acks)
             self._committer.submit(
-                ReplaceProposal(batch, on_outcome, wanted, token, elsewhere)
+                ReplaceProposal(batch, on_outcome, wanted, token, reuse=reuse, elsewhere=elsewhere)
                 if token
                 else PublishProposal(batch, on_outcome, wanted)
             )

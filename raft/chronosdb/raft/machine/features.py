@@ -63,7 +63,10 @@ def required_level(command: commands.Command) -> FeatureLevel:
         return FeatureLevel.V1
     if isinstance(command, commands.PutGroup) and command.mode == "fair":
         return FeatureLevel.V2
-    if isinstance(command, commands.UpdateGroup) and KEY_CONTROLS & {*command.changes, *command.reset}:
+    if isinstance(command, commands.UpdateGroup) and KEY_CONTROLS & {
+        *command.changes,
+        *command.reset,
+    }:
         return FeatureLevel.V4
     level = COMMAND_LEVELS.get(type(command), FeatureLevel.BASE)
     if isinstance(command, commands.CreateTopic | commands.UpdateTopic):

@@ -17,7 +17,13 @@ from chronosdb.raft.machine.commands import (
 )
 from chronosdb.raft.machine.names import name_problem, quoted
 from chronosdb.raft.machine.result import Result, Status
-from chronosdb.raft.machine.settings import GROUP_CONTROLS, GROUP_SETTINGS, KEY_CONTROLS, frozen, settings_problem
+from chronosdb.raft.machine.settings import (
+    GROUP_CONTROLS,
+    GROUP_SETTINGS,
+    KEY_CONTROLS,
+    frozen,
+    settings_problem,
+)
 from chronosdb.raft.machine.sorted_map import SortedMap
 from chronosdb.raft.machine.topics import missing_topic, too_many
 from chronosdb.raft.machine.view import GroupInfo, TopicInfo, groups_of

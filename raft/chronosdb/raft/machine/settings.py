@@ -38,7 +38,10 @@ GROUP_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
 KEY_CONTROLS = frozenset({"key_concurrency", "key_rate"})
 #: What can be set on one group. Rates are in billionths of a delivery per second.
 GROUP_CONTROLS: Mapping[str, Bounds] = MappingProxyType(
-    {**GROUP_SETTINGS, **dict.fromkeys(("concurrency", "rate", "handler_rate", *sorted(KEY_CONTROLS)), Bounds(1))}
+    {
+        **GROUP_SETTINGS,
+        **dict.fromkeys(("concurrency", "rate", "handler_rate", *sorted(KEY_CONTROLS)), Bounds(1)),
+    }
 )
 
 #: Kafka's topic configs that have no effect here. A topic stores them in order to report them back.

@@ -50,7 +50,8 @@ def publish_file(
         max_delay_ms = (await db.topic(topic)).settings.get("max_delay_ms", 0)
         publish = partial(db.publish_many, topic, **options)
         on_skipped = app.output.note if skip else None
-        importer = Importer(publish, on_skipped, import_id, replaces=options["replace"])
+        replaces = bool(options["replace"] or options["if_pending"])
+        importer = Importer(publish, on_skipped, import_id, replaces=replaces)
         try:
             if file.size is not None:
                 await Checker(app.output, skip=skip, max_delay_ms=max_delay_ms).check(file)

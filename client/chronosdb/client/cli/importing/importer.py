@@ -74,7 +74,8 @@ class Importer:
             )
         if self._replaces:
             advice.append(
-                "A rerun with --replace replaces the events again, so any that have fired fire twice"
+                "A rerun with --replace or --if-pending stores the events again, so any that have"
+                " fired fire twice"
             )
         safe = "It is safe to run the import again: events with an id are not stored twice"
         return ". ".join(advice) or safe

@@ -20,11 +20,14 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.limits import MAX_TIME_MS
+from chronosdb.wire.reuse import KEEP, REPLACE, Reuse
 from chronosdb.wire.single import SingleEvent, single_event
 
 
-def _also_change(session: object, topic: str, *_: object, **__: object) -> tuple[Permission]:
-    return (Permission(Action.CHANGE, on_topic(session, topic)),)
+def _also_change(
+    session: object, topic: str, *_: object, reuse: Reuse = REPLACE, **__: object
+) -> tuple[Permission, ...]:
+    return () if reuse == KEEP else (Permission(Action.CHANGE, on_topic(session, topic)),)
 
 
 class EventOperations(BaseSession):
@@ -53,16 +56,17 @@ class EventOperations(BaseSession):
         batch: bytes | memoryview,
         token: bytes,
         *,
+        reuse: Reuse = REPLACE,
         acks: int | None = None,
         partitions: int = 0,
     ) -> events.PublishResult:
-        """Store a batch, and atomically cancel the pending events that have the same ids.
+        """Store a batch, and atomically cancel or keep the pending events that have the same ids.
 
         `token` must be unique to the request. Repeating it returns the first result.
         """
-        self._require(m.Replace)
+        self._require(reuse.kind)
         checked = self._admit_batch(batch)
-        request = m.Replace(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
+        request = reuse.request(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
         return events.PublishResult.of(await self._router.call(request), checked.count)
 
     @operation(Action.READ, on_topic, m.Get)
@@ -129,21 +133,24 @@ class EventOperations(BaseSession):
         batch: bytes | memoryview,
         token: bytes,
         *,
+        reuse: Reuse = REPLACE,
         acks: int | None = None,
         partitions: int = 0,
         done: Done[m.Published],
     ) -> Work | None:
         """Queue a `replace` for a partition that this node leads; see `submit_publish`."""
-        self._require(m.Replace)
+        self._require(reuse.kind)
         target = topic, partition, partitions
-        if not self._backend.transactions.may_be_displaced(topic):
-            return self._submit(target, batch, acks, token, done)
+        if reuse == KEEP or not self._backend.transactions.may_be_displaced(topic):
+            return self._submit(target, batch, acks, token, done, reuse=reuse)
         checked = self._admit_batch(batch)
 
         async def search_and_submit() -> None:
             try:
                 leader, report = await self._partition(*target), partial(_report, done)
-                await self._backend.transactions.replace(leader, checked, report, acks, token)
+                await self._backend.transactions.replace(
+                    leader, checked, report, acks, token, reuse=reuse
+                )
             except (ChronosError, WalError) as error:
                 done(client_error(error))
 
@@ -205,6 +212,8 @@ class EventOperations(BaseSession):
         acks: int | None,
         token: bytes,
         done: Done[m.Published],
+        *,
+        reuse: Reuse = REPLACE,
     ) -> Work | None:
         """Queue a batch for `target`: a topic, a partition and the expected partition count."""
         if (single := single_event(blob)) is not None:
@@ -215,8 +224,8 @@ class EventOperations(BaseSession):
         except Overloaded:
             if not self._broker.unopened(*target[:2]):
                 raise
-            return partial(self._open_and_submit, target, batch, acks, token, done)
-        leader.publish(batch, partial(_report, done), acks, token)
+            return partial(self._open_and_submit, target, batch, acks, token, done, reuse=reuse)
+        leader.publish(batch, partial(_report, done), acks, token, reuse)
         return None
 
     async def _open_and_submit(
@@ -226,9 +235,12 @@ class EventOperations(BaseSession):
         acks: int | None,
         token: bytes,
         done: Done[m.Published],
+        *,
+        reuse: Reuse = REPLACE,
     ) -> None:
         try:
-            (await self._partition(*target)).publish(batch, partial(_report, done), acks, token)
+            leader = await self._partition(*target)
+            leader.publish(batch, partial(_report, done), acks, token, reuse)
         except (ChronosError, WalError) as error:
             done(client_error(error))
 

@@ -11,12 +11,13 @@ from chronosdb.node.api.resources import on_group, on_session
 from chronosdb.node.api.transactions import decode_leases
 from chronosdb.node.partition.writing.transactions import Inputs
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import Verb
+from chronosdb.wire.effects import CHANGES, REPLACEMENTS, Verb
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.reuse import TransactAtLevel4, needs_level_4
 
 _VERBS: Final = {
-    Action.PUBLISH: {Verb.PUBLISH, Verb.REPLACE},
-    Action.CHANGE: {Verb.REPLACE, Verb.CANCEL, Verb.RESCHEDULE},
+    Action.PUBLISH: frozenset(Verb) - CHANGES,
+    Action.CHANGE: REPLACEMENTS | CHANGES,
 }
 
 
@@ -84,6 +85,8 @@ class TransactionOperations(BaseSession):
 
     def _admit(self, effects: list[m.TopicEffects]) -> None:
         self._require(m.Transact)
-        if any(max(one.verbs) > Verb.RESCHEDULE for one in effects):
-            raise InvalidArgument("an effect has an unknown verb; 0 to 3 are allowed")
+        if any(max(one.verbs) > Verb.DEBOUNCE for one in effects):
+            raise InvalidArgument("an effect has an unknown verb; 0 to 5 are allowed")
+        if needs_level_4(effects):
+            self._require(TransactAtLevel4)
         self.policy.charge(sum(len(one.verbs) for one in effects))

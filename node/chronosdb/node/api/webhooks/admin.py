@@ -201,7 +201,9 @@ class WebhookAdmin:
         """Refuse limits per key before a group is created that could not have them."""
         require_level(self._metadata.view, FeatureLevel.V4, "a limit per key")
         if mode != "fair" and key not in self._metadata.view.groups:
-            raise InvalidArgument("a webhook with key_concurrency or key_rate needs the mode 'fair'")
+            raise InvalidArgument(
+                "a webhook with key_concurrency or key_rate needs the mode 'fair'"
+            )
 
     def _new_controls(self, key: Key, settings: m.WebhookSettings) -> dict[str, float]:
         """Return the given controls, and defaults for those that the group and topic do not set."""

@@ -53,8 +53,11 @@ _EVENTS: Final = {
     "payload_base64": "The payload in base64, in place of `payload`.",
     "payload_bytes": "The size of the whole payload.",
     "published_ts": "When the event was stored, in epoch ms.",
-    "idempotency_key": "Unique to one call, so that a repeated `replace` stores nothing.",
+    "idempotency_key": "Unique to one call, so that a repeat with `replace` or `if_pending`"
+    " stores nothing.",
     "retry": "Whether the node waits up to 10 s for a partition that is full or has no leader.",
+    "if_pending": "Store nothing while the id is pending, and otherwise a new event.",
+    "max_wait": "With `replace`, the time within which the event or a replacement of it is due.",
     "replace": "Whether to replace pending events that have the same ids.",
     "results": "One result per event.",
     "schedule_ts": "The due time, in epoch ms.",

@@ -20,6 +20,7 @@ from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, ProtocolError
 from chronosdb.wire.limits import MAX_REASON_CHARS, PROTOCOL_VERSION
+from chronosdb.wire.reuse import Reuse
 
 #: Leader changes are announced for at most this many topics per connection. For other topics the
 #: client learns of a change from `NotLeader`.
@@ -73,6 +74,8 @@ class Requests:
         self.without_task: dict[type, Callable[[Any], Work | None]] = {
             m.Publish: self._publish,
             m.Replace: self._publish,
+            m.Debounce: self._publish,
+            m.KeepPending: self._publish,
             m.Ack: self._ack,
             m.Credit: self._credit,
             m.Idle: self._idle,
@@ -130,8 +133,10 @@ class Requests:
         self._input.used += nbytes
         done = partial(self._published, message.request, nbytes)
         submit = self.session.submit_publish
-        if type(message) is m.Replace:
-            submit = partial(self.session.submit_replace, token=message.token)
+        if isinstance(message, m.Replace):
+            submit = partial(
+                self.session.submit_replace, token=message.token, reuse=Reuse.of(message)
+            )
         try:
             work = submit(
                 message.topic,

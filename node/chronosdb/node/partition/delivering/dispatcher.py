@@ -258,7 +258,9 @@ class Dispatcher:
         for group in self._groups.values():
             group.set_policy(policy)
 
-    def steer(self, name: str, settings: Mapping[str, int], gate: Gate | None, key_limits: KeyLimits) -> None:
+    def steer(
+        self, name: str, settings: Mapping[str, int], gate: Gate | None, key_limits: KeyLimits
+    ) -> None:
         """Give an open group its retry settings, the gate that pauses or limits it, and key limits."""
         group = self._groups.get(name)
         if group is None or self._stopping:

@@ -20,7 +20,7 @@ from chronosdb.node.partition.stored.relay_records import Entry
 from chronosdb.sched import PendingSet
 from chronosdb.wire import EventBatch, Row, encode_batch
 from chronosdb.wire.batch import ERASED
-from chronosdb.wire.effects import Verb
+from chronosdb.wire.effects import CHANGES
 from chronosdb.wire.letters import SUFFIX
 
 E = TypeVar("E", bound=Entry)
@@ -84,7 +84,7 @@ def without_keys(entry: E, digests: Container[bytes]) -> E:
         return entry
     batch = EventBatch(entry.batch)
     rows = rows_of_keys(batch, entry.target.topic, digests)
-    rows = [i for i in rows if entry.verbs[i] <= Verb.REPLACE]
+    rows = [i for i in rows if entry.verbs[i] not in CHANGES]
     return replace(entry, batch=batch.blanked(rows)) if rows else entry
 
 

@@ -2,8 +2,13 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 from chronosdb.node.partition.stored.view import Changes, Cut, View
 from chronosdb.wal import KeyValue
+
+#: The start of the tokens whose results are deadlines of `max_wait`.
+DEADLINE_PREFIX: Final = b"deadline "
 
 
 class Receipts(View):
@@ -20,13 +25,19 @@ class Receipts(View):
         self._writing: dict[bytes, int] = {}
         #: False only if there is no receipt, in memory or in the store.
         self.is_used = False
+        #: The same for deadlines, staged ones included. It saves other replacements a read each.
+        self.has_deadlines = False
 
     def load(self, _lsn: int, /) -> None:
         self.is_used = self._store.last() is not None
+        self.has_deadlines = (
+            self.is_used and self._store.namespaced(DEADLINE_PREFIX).last() is not None
+        )
 
     def add(self, token: bytes, result: int) -> None:
         self._fresh[token] = result
         self.is_used = True
+        self.has_deadlines |= token.startswith(DEADLINE_PREFIX)
 
     def get(self, token: bytes) -> int | None:
         """Return the result of the request with this token, or None if it has no receipt."""

@@ -12,19 +12,22 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
-from chronosdb.node.partition.writing import cancel_receipts
+from chronosdb.node.partition.writing import cancel_receipts, deadlines
 from chronosdb.node.partition.writing.changes import check_reschedule
 from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.effects import Effects, Verb
+from chronosdb.wire.effects import CHANGES, Effects, Verb
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, ids_taken
 from chronosdb.wire.event import check_expiry
+from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.routing import is_named_by
 
 #: Bytes of fixed columns per event (see `chronosdb.wire.batch`).
 _ROW_BYTES: Final = 20
+#: The most bytes of the receipt that one event can have.
+RECEIPT_BYTES: Final = 40
 
 
 #: Results of disk reads, by the effect's index and the existing event's offset. A proposal keeps
@@ -42,8 +45,16 @@ def enqueue(staging: Staging, entries: Sequence[relay_records.Entry]) -> list[Dr
 class EffectPlan:
     """The combined result of applying effects in order. Nothing changes until `stage` is called."""
 
-    def __init__(self, staging: Staging, effects: Effects, reads: Reads) -> None:
-        """Evaluate the effects. Raises ReadNeeded if existing events must first be read."""
+    def __init__(
+        self, staging: Staging, effects: Effects, reads: Reads, max_wait_ms: int = 0
+    ) -> None:
+        """Evaluate the effects. `max_wait_ms` is that of the replacements which have none.
+
+        Raises:
+            ReadNeeded: existing events must first be read.
+        """
+        effects, self._waits_ms = effects.unpacked()
+        self._max_wait_ms = max_wait_ms
         self._staging = staging
         self._verbs, self._batch = effects
         self._reads = reads
@@ -56,6 +67,10 @@ class EffectPlan:
         self._cancelled: set[int] = set()
         self._cancelled_again: set[int] = set()
         self._moved: dict[int, int] = {}
+        #: The deadlines of the new events, by offset.
+        self._deadlines: dict[int, int] = {}
+        #: The offset of the pending event that each KEEP has found, by index.
+        self.kept: dict[int, int] = {}
         #: The effects that cannot be applied, by index. The plan leaves them out.
         self.rejected: dict[int, ChronosError] = {}
         known = staging.find(self._ids) or [None] * len(self._ids)
@@ -81,6 +96,7 @@ class EffectPlan:
         """The size of the bodies that `stage` returns, without the receipts of repeated cancels."""
         ends, batch = self._batch.body_ends, self._batch
         events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
+        events += RECEIPT_BYTES * len(self._deadlines)
         return events + 16 * len(self._moved) + 8 * len(self._cancelled)
 
     def check(self) -> None:
@@ -102,6 +118,8 @@ class EffectPlan:
                 batch = batch.select(self._new)
             staging.add(Stored(batch, self._first_offset, now_ms), self._new_ids, limited=False)
             parts.append(records.publish(batch, now_ms, epoch))
+            for offset, deadline_ms in self._deadlines.items():
+                parts.append(deadlines.note(staging, offset, deadline_ms))
         if self._moved:
             for offset, due_ms in self._moved.items():
                 staging.move(offset, due_ms)
@@ -124,12 +142,11 @@ class EffectPlan:
         is_pending = offset is not None and self._is_pending(offset)
         if offset is not None and is_pending and not self._may_change(i, offset):
             return
-        if verb <= Verb.REPLACE:
-            staging.limits.check_due(due_ms, staging.now_ms)
-            if (expires_ms := self._batch.expires(i)) is not None:
-                check_expiry(expires_ms, due_ms)
-            self._new_ids[self._ids[i]] = self._first_offset + len(self._new)
-            self._new.append(i)
+        if offset is not None and is_pending and verb == Verb.KEEP:
+            self.kept[i] = offset
+            return
+        if verb not in CHANGES:
+            self._add_event(i, offset if is_pending else None)
         if offset is None or not is_pending:
             self._note_repeat(i, offset)
             return
@@ -139,6 +156,31 @@ class EffectPlan:
             self._moved[offset] = due_ms
         else:
             self._cancelled.add(offset)
+
+    def _add_event(self, i: int, replaced: int | None) -> None:
+        """Add the event of effect `i`, in the place of the pending one at offset `replaced`."""
+        now_ms = self._staging.now_ms
+        self._staging.limits.check_due(self._due_ms[i], now_ms)
+        if (expires_ms := self._batch.expires(i)) is not None:
+            check_expiry(expires_ms, self._due_ms[i])
+        offset = self._new_ids[self._ids[i]] = self._first_offset + len(self._new)
+        self._new.append(i)
+        deadline_ms = None if replaced is None else self._deadline(replaced)
+        if wait_ms := self._waits_ms.get(i, self._max_wait_ms):
+            deadline_ms = min(now_ms + wait_ms, deadline_ms or MAX_TIME_MS)
+        if deadline_ms is not None:
+            self._deadlines[offset] = deadline_ms
+            self._due_ms[i] = min(self._due_ms[i], deadline_ms)
+
+    def _deadline(self, offset: int) -> int | None:
+        """Return a pending event's deadline, unless it was rescheduled and has outlived that."""
+        staging = self._staging
+        if offset >= self._first_offset:
+            return self._deadlines.get(offset)
+        deadline_ms = deadlines.find(staging, offset)
+        if deadline_ms is None or deadline_ms > staging.now_ms:
+            return deadline_ms
+        return deadline_ms if staging.moved_to(offset) is None else None
 
     def _is_repeat(self, i: int, offset: int) -> bool:
         """Tell whether effect `i` cancels an event that was cancelled before."""
@@ -153,19 +195,20 @@ class EffectPlan:
             self._cancelled_again.add(offset)
 
     def _may_change(self, i: int, offset: int) -> bool:
-        """Tell whether effect `i` has the key of a pending event. Raises Conflict for a replacement.
+        """Tell whether effect `i` has the key of a pending event. Raises Conflict for a publish.
 
-        The id of a replacement would no longer lead to another key's event, so that cannot stay.
+        Another key's event could not stay beside a replacement, nor stand for an event that is dropped.
         """
         if (key := self._batch.key(i)) is None:
             return True
         stored_key = self._existing(i, offset).key
-        if self._verbs[i] != Verb.REPLACE:
+        if self._verbs[i] in CHANGES:
             return is_named_by(stored_key, key)
         if stored_key not in {None, key}:
             name = self._ids[i].decode(errors="replace")
+            verb = Verb(self._verbs[i]).name.lower()
             raise Conflict(
-                f"cannot replace event {name!r}, because it is pending under another key: give each"
+                f"cannot {verb} event {name!r}, because it is pending under another key: give each"
                 " key's event an id of its own",
                 details=ids_taken([name]).details,
             )

@@ -36,6 +36,7 @@ def dead_letters(
         reasons = {i: reason for i, reason in reasons.items() if i not in erased}
     if not reasons:
         return []
+    effects, _ = effects.unpacked()
     batch, rows = effects.batch, []
     for i, reason in reasons.items():
         verb = Verb(effects.verbs[i])

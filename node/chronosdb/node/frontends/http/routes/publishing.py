@@ -39,6 +39,7 @@ from chronosdb.wire.errors import (
     Overloaded,
 )
 from chronosdb.wire.event import check_expiry, check_message_id
+from chronosdb.wire.reuse import Reuse, check_reuse
 
 routes: Final = Routes("Events")
 
@@ -60,6 +61,8 @@ class NewEvent(NewContent):
     expires_after: Duration | None = None
     acks: _Acks | None = None
     replace: bool | None = None
+    max_wait: Duration | None = None
+    if_pending: Literal["keep"] | None = None
     idempotency_key: Annotated[str, Meta(min_length=1, max_length=255)] | None = None
 
 
@@ -70,19 +73,21 @@ class NewEvents(Input):
 
 
 class PublishOptions(Input):
-    """The replicas to wait for, and whether to replace pending events that have the same ids."""
+    """The replicas to wait for, and what to do about pending events that have the same ids."""
 
     acks: _Acks | None = None
     replace: bool = False
+    max_wait: Duration | None = None
+    if_pending: Literal["keep"] | None = None
     retry: bool = True
 
 
 class _Item(NamedTuple):
-    """A validated event. Only events with equal `acks` and `replace` can share a batch."""
+    """A validated event. Only events with equal `acks` and `reuse` can share a batch."""
 
     row: Row
     acks: _Acks | None
-    replace: bool
+    reuse: Reuse | None
     idempotency_key: str | None
 
 
@@ -107,7 +112,8 @@ class PublishedBatch(Output):
 async def publish(call: Call, topic: Name, query: PublishOptions, body: NewEvent) -> Published:
     """Publish an event, and respond once it is durable.
 
-    With a `message_id`, the request is safe to repeat. `replace` also needs an `idempotency_key`.
+    With a `message_id`, the request is safe to repeat. `replace` and `if_pending` also need an
+    `idempotency_key`.
     """
     item = _item(body, _new_ids(call, 1)[0], query, call.now_ms())
     return (await _store(call, topic, [item], retry=query.retry))[0]
@@ -142,6 +148,10 @@ def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) ->
     replace = options.replace if event.replace is None else event.replace
     if replace and message_id is None:
         raise InvalidArgument("replace needs the message_id of the event to replace")
+    max_wait = options.max_wait if event.max_wait is None else event.max_wait
+    reuse = check_reuse(replace, max_wait, event.if_pending or options.if_pending)
+    if reuse and message_id is None:
+        raise reuse.missing_id()
     due = due_ms(event.at, event.after, now_ms)
     one_of(expires_at=event.expires_at, expires_after=event.expires_after)
     expires = time_ms("expires_at", event.expires_at, now_ms)
@@ -156,7 +166,7 @@ def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) ->
         RELATIVE if due is None or event.at is None else 0,
         None if expires is None else check_expiry(expires, due),
     )
-    return _Item(row, event.acks or options.acks, replace, event.idempotency_key)
+    return _Item(row, event.acks or options.acks, reuse, event.idempotency_key)
 
 
 async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> list[Published]:
@@ -170,13 +180,13 @@ async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> 
         routed[partition_for(row.key or None, row.message_id, count)].append(index)
     results: dict[int, Published] = {}
     now_ms = call.now_ms()
-    dues = [now_ms if row.due_ms == NOW else row.due_ms for row in rows]
+    dues = [_latest_due_ms(item, now_ms) for item in items]
 
     async def store(partition: int) -> None:
         for indices in _batches(items, routed[partition]):
             send, some = call.session.publish, [items[i] for i in indices]
-            if some[0].replace:
-                send = partial(call.session.replace, token=_token(call, some))
+            if reuse := some[0].reuse:
+                send = partial(call.session.replace, token=_token(call, some), reuse=reuse)
             batch, acks = encode_batch([item.row for item in some]), check_acks(some[0].acks)
             attempt = partial(send, topic, partition, batch, acks=acks, partitions=count)
             done = await (call.retry(attempt) if retry else attempt())
@@ -215,6 +225,15 @@ async def _try_each(
         raise failure
 
 
+def _latest_due_ms(item: _Item, now_ms: int) -> int:
+    """Return when an event is due, unless it inherits an earlier deadline."""
+    if item.row.due_ms == NOW:
+        return now_ms
+    if item.reuse and item.reuse.max_wait_ms:
+        return min(item.row.due_ms, now_ms + item.reuse.max_wait_ms)
+    return item.row.due_ms
+
+
 def _token(call: Call, items: list[_Item]) -> bytes:
     """Return the token by which a partition recognizes a batch that it has already stored."""
     if items[0].idempotency_key is None:
@@ -224,7 +243,7 @@ def _token(call: Call, items: list[_Item]) -> bytes:
 
 
 def _kind(item: _Item) -> object:
-    return item.acks, item.replace, item.replace and item.idempotency_key is None
+    return item.acks, item.reuse, item.reuse and item.idempotency_key is None
 
 
 def _batches(items: list[_Item], indices: list[int]) -> Iterator[list[int]]:
