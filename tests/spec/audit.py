@@ -97,6 +97,14 @@ async def fired(world, model):
     expect("removed tombstone" if is_tombstone else "removed event", missing, [])
 
 
+async def raced(world, model, first, stored):
+    """Tell the model the order of the events that raced; see `Model.saw_race`."""
+    replay = world.db.replay(TOPIC, by="fired")
+    offsets = [one.offset async for one in replay if one.position >= first]
+    if not model.saw_race(first, stored, offsets):
+        raise Disagreement("events that raced", offsets, model.fired[0][first:])
+
+
 async def fetched(world, model, partition):
     """Check what a Kafka consumer reads from the start of a partition."""
     found, events = {}, model.fired[partition]

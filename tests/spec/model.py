@@ -654,10 +654,7 @@ class Model:
 
     def retry_now(self, group, message_id):
         """Make the waiting retries of an id, or all, due. Return their number."""
-        events = list(group.outcomes)
-        if message_id is not None:
-            named = (one for one in events if one.content.id == message_id)
-            events = [one for one in named if self.holder(one.partition, message_id)]
+        events = [one for one in group.outcomes if message_id in {None, one.content.id}]
         events = [event for event in events if group.outcomes[event].state == "retrying"]
         # A retry that is already due may be in a consumer's buffer.
         sure = [one for one in events if self.state(group, one) == "retrying"]
@@ -785,6 +782,19 @@ class Model:
         return [
             one for one in later if one.key == event.key and not (one.withdrawn or one.only_for)
         ]
+
+    def saw_race(self, first, stored, offsets):
+        """Learn the order in which the only partition has fired its events from position `first` on.
+
+        After a jump, its overdue timers race with the effects that waited, whose offsets begin at
+        `stored`. Return False unless the same events have fired, and the timers in their order.
+        """
+        wanted = [one.offset for one in self.fired[0][first:]]
+        timers = [[one for one in order if one < stored] for order in (offsets, wanted)]
+        if sorted(offsets) != sorted(wanted) or timers[0] != timers[1]:
+            return False
+        self.fired[0][first:] = [self.logs[0][offset] for offset in offsets]
+        return True
 
     def saw_fired(self, seen):
         """Learn which fired events are still stored. Return those that are wrongly missing."""

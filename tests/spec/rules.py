@@ -447,10 +447,6 @@ class Rules:
 
     async def advance(self, hours):
         model = self.model
-        dues = [one.content.at for one in model.effects if one.content.at]
-        overdue = [at for at in dues if at < model.now + hours]
-        if overdue != sorted(overdue):
-            return  # Effects that are relayed together fire by due time, and others in turn.
         self._cover("advance", model.events)
         await self._close_all()
         await self.world.revive()
@@ -471,7 +467,11 @@ class Rules:
         for name in webhooks:
             await self.world.db.resume_group(TOPIC, name)
         await self._note_new_leaders()
+        before = len(model.fired[0]), len(model.logs[0])
         model.advance(hours)
+        if model.effects:
+            self._posts.update(event.content.payload for event in model.settle())
+            await eventually(audit.raced, self.world, model, *before)
         await self._schedules.advance(hours)
         # Only a retry that is still waiting can be acked late.
         self.held = {

@@ -188,7 +188,7 @@ class Stories:
         group, following = request.group, None
         await self._broker.lookup(partial(self._broker.group, request.topic, group))
         positions = [await self._position(leader, group, one) for one in request.ids or ()]
-        positions += await _replaced_retries(leader, group, request.ids or ())
+        positions += await _unindexed_retries(leader, group, request.ids or ())
         if group not in leader.groups:
             return m.RetriedNow(NO_REQUEST, 0, None)
         if request.ids is None:
@@ -266,13 +266,15 @@ def _active(leader: Partition, request: m.ListGroupEvents) -> list[int]:
     return sorted(positions)[:limit]
 
 
-async def _replaced_retries(leader: Partition, group: str, ids: Sequence[bytes]) -> list[int]:
-    """Return the positions of waiting retries with these ids, which may now name later events.
+async def _unindexed_retries(leader: Partition, group: str, ids: Sequence[bytes]) -> list[int]:
+    """Return the positions of waiting retries with these ids, which the index may not lead to.
 
-    Only the newest event of an id is indexed, so the waiting events have to be read.
+    Only the newest event of an id is indexed, and only for the dedup window. The oldest retries are
+    therefore read, and all if an event may have been replaced.
     """
-    if not await leader.may_have_replaced(ids):
+    if not ids:
         return []
+    reads_all = await leader.may_have_replaced(ids)
     wanted = set(ids)
     found: list[int] = []
     start = 0
@@ -284,6 +286,8 @@ async def _replaced_retries(leader: Partition, group: str, ids: Sequence[bytes])
         _, pages = await leader.events.at_positions(runs, READ_BYTES, skip_lost=True)
         read = [as_published(page.batch, i)[1] for page in pages for i in range(page.batch.count)]
         found += [at for at, row in zip(positions, read, strict=False) if row.message_id in wanted]
+        if not reads_all:
+            break
         start = positions[len(read) - 1] + 1
     return found
 
