@@ -101,6 +101,12 @@ def _models(budget: Budget) -> list[str]:
     ]
 
 
+def _programs(nodes: int, per_minute: float, budget: Budget) -> list[str]:
+    first = budget.seed * 10_000
+    span = f"{first}..{first + budget.amount(per_minute) - 1}"
+    return ["tests.spec", "--nodes", str(nodes), "--seeds", span, "-j", str(budget.jobs)]
+
+
 def _fuzzing(budget: Budget) -> list[str]:
     each = max(0.01, budget.minutes * 0.009)
     return [
@@ -116,6 +122,8 @@ MACHINES: Final = (
     Machine("cluster simulation", _clusters),
     Machine("crash states", _crash_states),
     Machine("models", _models),
+    Machine("specification", partial(_programs, 1, 13)),
+    Machine("specification on a cluster", partial(_programs, 3, 0.7)),
     Machine("kill -9", _kills),
     Machine("mixed load", _mixed_load),
     Machine("real faults", _faults),

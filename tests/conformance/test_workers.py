@@ -26,6 +26,33 @@ async def test_a_keys_events_run_one_after_another(scene):
     assert scene.ids("end") == list("abc")
 
 
+async def test_a_key_at_its_concurrency_delays_no_other(scene):
+    await scene.create(mode="fair")
+    await scene.db.update_group(scene.topic, "g", key_concurrency=2)
+    await scene.publish(dict.fromkeys("abcde", scene.gated), "busy")
+    await scene.start(concurrency=4)
+    await until(lambda: len(scene.ids()) >= 2)
+    await scene.publish({"other": {}})
+    await scene.started("other")
+    assert sorted(scene.ids()) == ["a", "b", "other"]
+    scene.open_gate()
+    await scene.drained()
+    assert [attempt for _, attempt, _ in scene.lines("start")] == [1] * 6
+
+
+async def test_a_retry_waits_for_the_rate_of_its_key(scene):
+    await scene.create(mode="fair")
+    await scene.db.update_group(scene.topic, "g", key_rate=0.0001)
+    await scene.publish({"a": {"then": "fail"}, "b": {}}, "busy")
+    await scene.start(concurrency=4)
+    with trio.fail_after(60):
+        while not (await scene.outcome("a")).key_limited:  # noqa: ASYNC110 - polls the node
+            await trio.sleep(0.05)
+    await scene.publish({"other": {}})
+    await scene.started("other")
+    assert scene.ids() == ["a", "other"]
+
+
 async def test_a_call_sees_nothing_of_the_previous_calls_context(scene):
     await scene.create()
     await scene.publish({"a": {"tenant": "acme"}, "b": {}, "c": {}})

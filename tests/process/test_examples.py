@@ -72,7 +72,15 @@ def test_an_example_fits_on_a_page(path: Path) -> None:
     assert path.read_text().count("\n") < 60
 
 
-GUIDES: Final = ("clients", "publishing", "pending", "consuming", "retries", "schedules")
+GUIDES: Final = (
+    "clients",
+    "publishing",
+    "pending",
+    "consuming",
+    "retries",
+    "schedules",
+    "throttling",
+)
 
 
 @pytest.mark.parametrize("pages", [GUIDES, ("transactions",)], ids=["guides", "transactions"])

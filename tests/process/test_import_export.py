@@ -146,6 +146,15 @@ def test_a_replaced_event_is_exported_once(chronos, words) -> None:
     assert [event["payload"] for event in stored(chronos, "B")] == ["p"]
 
 
+@pytest.mark.parametrize("words", ["--file file", f"p --id a --at {AT}"])
+def test_a_publish_can_keep_an_event_or_limit_its_wait(chronos, words) -> None:
+    chronos("publish A old --id a --after 1d")
+    chronos(f"publish A {words} --if-pending keep", lines([{"id": "a"}]))
+    [old] = stored(chronos)
+    chronos(f"publish A {words} --replace --max-wait 1h", lines([{"id": "a"}]))
+    assert stored(chronos)[-1]["schedule_ts"] < old["schedule_ts"]
+
+
 def test_the_output_of_consume_can_be_imported(chronos) -> None:
     chronos("publish A p --id a --at now")
     chronos("publish B --file -", chronos("consume A --group g --count 1 --json").out)

@@ -65,7 +65,10 @@ async def _run(
 def _publish(
     tx: Transaction, topic: str, message_id: str, payload: bytes, due_ms: int | None = None
 ) -> dict[str, Any]:
-    tx.publish(topic, payload, message_id=message_id, at=due_ms, replace=True)
+    # For an event that is due now, these all mean the same.
+    ways = {"replace": True}, {"replace": True, "max_wait": "1ms"}, {"if_pending": "keep"}
+    way = ways[0 if due_ms else zlib.adler32(message_id.encode()) % len(ways)]
+    tx.publish(topic, payload, message_id=message_id, at=due_ms, **way)
     content = content_of(None, {}, payload)
     return {"f": "publish", "topic": topic, "id": message_id, "due": due_ms, "content": content}
 
@@ -73,6 +76,7 @@ def _publish(
 def _timer(tx: Transaction, name: str) -> list[dict[str, Any]]:
     """Set a timer in the ledger, and then cancel or reschedule it."""
     published = _publish(tx, LEDGER, name, b"", _FAR_MS)
+    tx.publish(LEDGER, b"never stored", message_id=name, if_pending="keep")
     if zlib.adler32(name.encode()) % 2:
         tx.cancel(LEDGER, name)
         return [published, {"f": "cancel", "topic": LEDGER, "id": name}]

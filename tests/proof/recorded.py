@@ -388,9 +388,8 @@ def _cursors(info: GroupInfo) -> dict[str, Any]:
 
 
 def _controls(controls: GroupControls) -> dict[str, Any]:
-    return {
-        name: getattr(controls, name) for name in ("paused", "paused_ms", "rate", "concurrency")
-    }
+    names = "paused", "paused_ms", "rate", "concurrency", "key_rate", "key_concurrency"
+    return {name: getattr(controls, name) for name in names}
 
 
 def _moves(moves: Sequence[GroupMove]) -> dict[str, Any]:

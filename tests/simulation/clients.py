@@ -235,7 +235,8 @@ class Member(Actor):
             with suppress(ChronosError):
                 await one.extend(1.0)
                 sent_ms = one.event.schedule_ts + one.event.lateness_ms
-                self.world.recorder.saw("held", {**seen, "sent_ms": sent_ms}, self.name)
+                own = {"sent_ms": sent_ms, "key": (one.event.key or b"").hex()}
+                self.world.recorder.saw("held", seen | own, self.name)
 
     async def _handle(self, batch: RecordedBatch) -> None:
         swarm = self.world.swarm

@@ -25,7 +25,7 @@ class Steerer(Actor):
                 group, mode, _ = self.random.choice(groups)
                 with suppress(ChronosError):
                     await db.client.create_group(TOPIC, group, mode=mode)
-                    await db.steer(TOPIC, group, **(change := self._change()))
+                    await db.steer(TOPIC, group, **(change := self._change(mode)))
                     with trio.move_on_after(self.one_of(0.01, 1, 4, 6)):
                         await self.world.calm.wait()
                     await db.steer(TOPIC, group)
@@ -35,9 +35,12 @@ class Steerer(Actor):
             while not await self._free(group, mode):  # noqa: ASYNC110 - retries a request
                 await trio.sleep(0.1)
 
-    def _change(self) -> dict[str, Any]:
+    def _change(self, mode: str) -> dict[str, Any]:
         if self.random.random() < 0.3:
             return {"paused": True}
+        if mode == "fair" and self.random.random() < 0.6:
+            key_rate = self.random.choice((None, 0.7, 3, 20))
+            return {"key_rate": key_rate, "key_concurrency": self.random.choice((None, 1, 3))}
         rate, concurrency = self.random.choice((None, 0.7, 3, 20)), self.random.choice((None, 1, 3))
         return {"rate": rate, "concurrency": concurrency}
 
@@ -45,7 +48,9 @@ class Steerer(Actor):
         async with self.world.connected(self.name) as db:
             with suppress(ChronosError):
                 await db.client.create_group(TOPIC, group, mode=mode)
-                await db.steer(TOPIC, group, rate=None, concurrency=None)
+                await db.steer(
+                    TOPIC, group, rate=None, concurrency=None, key_rate=None, key_concurrency=None
+                )
                 await db.steer(TOPIC, group, paused=False)
                 return True
         return False

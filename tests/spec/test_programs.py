@@ -204,3 +204,38 @@ def test_a_running_event_keeps_its_key_through_a_restart(consumer, how):
     restart = step("restart", how=how, partition=0, resume=True)
     before = [group("keyed", consumer), publish(1), publish(2), RECEIVE]
     check(*before, restart, RECEIVE, AUDIT, nack(), RECEIVE, AUDIT)
+
+
+def test_a_retry_is_found_by_an_id_that_is_forgotten():
+    retry = step("retry_now", via="native", group="g", id="e1")
+    check(group(), publish(1), RECEIVE, nack(hours=30), advance(25), retry, cleanup="delete")
+
+
+def debounce(number, **fields):
+    return publish(number, **{"id": "a", "at": 30.5, "replace": True, "max_wait": 1.8} | fields)
+
+
+@pytest.mark.parametrize("how", ["stop", "crash", "rebuild", "restore"])
+def test_a_deadline_outlasts_a_restart(how):
+    restart = step("restart", how=how, partition=0)
+    check(debounce(1), advance(1), restart, debounce(2, max_wait=None), cleanup="compact")
+
+
+@pytest.mark.parametrize("hours", [1, 3])
+def test_a_rescheduled_event_keeps_its_deadline_until_that_passes(hours):
+    moved = step("reschedule", via="native", id="a", key="ann", at=9.5)
+    check(debounce(1), moved, advance(hours), debounce(2))
+
+
+def test_a_restored_event_has_no_deadline():
+    restore = step("restore", via="native", steps=1, key=None, overdue=None, dry_run=False)
+    cancel = step("cancel", via="native", id="a", key="ann")
+    check(debounce(1), cancel, restore, AUDIT, advance(1), debounce(2))
+
+
+@pytest.mark.parametrize("consumer", ["native", "http"])
+def test_a_running_event_counts_for_a_new_limit_and_a_new_leader(consumer):
+    limit = step("limit_keys", via="native", group="g", concurrency=1, rated=False)
+    restart = step("restart", how="crash", partition=0, resume=True)
+    before = [group("fair", consumer), publish(1), publish(2), RECEIVE]
+    check(*before, limit, RECEIVE, restart, RECEIVE, AUDIT, nack(), RECEIVE, RECEIVE)

@@ -91,14 +91,22 @@ export class Client {
   }
 
   /** Create a consumer group before its first worker, or confirm that it exists. */
-  async createGroup(topic: string, group: string, options: GroupOptions = {}): Promise<GroupControls> {
+  async createGroup(
+    topic: string,
+    group: string,
+    options: GroupOptions = {},
+  ): Promise<GroupControls> {
     checkFields("the options", options, ["mode", "start"]);
     const request = { path: { topic, group }, body: options };
     return this.#api.call("PUT /topics/{topic}/groups/{group}", request);
   }
 
   /** Change some of a group's limits, such as `key_rate`, or retry settings. Null removes one. */
-  async updateGroup(topic: string, group: string, change: Schemas["GroupChange"]): Promise<GroupControls> {
+  async updateGroup(
+    topic: string,
+    group: string,
+    change: Schemas["GroupChange"],
+  ): Promise<GroupControls> {
     checkFields("the change", change, ["settings"]);
     const request = { path: { topic, group }, body: change };
     return this.#api.call("PATCH /topics/{topic}/groups/{group}", request);

@@ -618,7 +618,11 @@ export interface components {
             acks?: ("all" | "leader" | "quorum") | null;
             /** @description Whether to replace pending events that have the same ids. */
             replace?: boolean | null;
-            /** @description Unique to one call, so that a repeated `replace` stores nothing. */
+            /** @description With `replace`, the time within which the event or a replacement of it is due. Seconds, or text such as "1h30m". */
+            max_wait?: (number | string) | null;
+            /** @description Store nothing while the id is pending, and otherwise a new event. */
+            if_pending?: "keep" | null;
+            /** @description Unique to one call, so that a repeat with `replace` or `if_pending` stores nothing. */
             idempotency_key?: string | null;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string | number | null;
@@ -914,6 +918,7 @@ export interface components {
          *         letter_state: "listed", "redriven" or "purged"; None if the letter cannot be found now.
          *         failures: The last ten failed attempts, oldest first.
          *         paused: Whether the group is paused, so that it starts no attempt.
+         *         key_limited: Whether it waits, and its key is at `key_concurrency` or `key_rate`.
          */
         GroupOutcome: {
             /** @description The consumer group's name. */
@@ -937,6 +942,8 @@ export interface components {
             failures: components["schemas"]["FailedAttempt"][];
             /** @description Whether the group is paused, so that it starts no attempt. */
             paused: boolean;
+            /** @description Whether the event waits, and its key is at its limit. */
+            key_limited: boolean;
         };
         /**
          * WorkerInfo
@@ -1467,6 +1474,10 @@ export interface operations {
                 acks?: "all" | "leader" | "quorum";
                 /** @description Whether to replace pending events that have the same ids. */
                 replace?: boolean;
+                /** @description With `replace`, the time within which the event or a replacement of it is due. Seconds, or text such as "1h30m". */
+                max_wait?: number | string;
+                /** @description Store nothing while the id is pending, and otherwise a new event. */
+                if_pending?: "keep";
                 /** @description Whether the node waits up to 10 s for a partition that is full or has no leader. */
                 retry?: boolean;
             };

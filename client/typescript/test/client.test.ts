@@ -106,6 +106,25 @@ describe("publishing", { concurrency: true }, () => {
     assert.equal((await db.get(topic, "a"))?.json, 2);
   });
 
+  it("passes a deadline on to replacements", async (t) => {
+    const { db, topic } = await setUp(t);
+    await db.publish(topic, { id: "a", json: 1, after: "2d" }, { replace: true, max_wait: "1h" });
+    const first = await db.get(topic, "a");
+    await db.publish(topic, { id: "a", json: 2, after: "3d" }, { replace: true });
+    const second = await db.get(topic, "a");
+    assert.deepEqual([second?.json, second?.schedule_ts], [2, first?.schedule_ts]);
+  });
+
+  it("keeps a pending event", async (t) => {
+    const { db, topic } = await setUp(t);
+    const events = [1, 2].map((json) => ({ id: "a", json, at: LATER }));
+    const results = await db.publishMany(topic, events, { if_pending: "keep" });
+    assert.deepEqual(
+      results.map(({ duplicate }) => duplicate),
+      [false, true],
+    );
+  });
+
   it("finishes publishes before it closes", async (t) => {
     const { db, topic } = await setUp(t);
     const published = db.publish(topic, { json: 1 });
@@ -200,6 +219,13 @@ describe("pending events", { concurrency: true }, () => {
 });
 
 describe("topics and schedules", { concurrency: true }, () => {
+  it("limits the keys of a fair group", async (t) => {
+    const { db, topic } = await setUp(t);
+    await db.createGroup(topic, "fair", { mode: "fair" });
+    const controls = await db.updateGroup(topic, "fair", { settings: { key_rate: 0.5 } });
+    assert.equal(controls.key_rate, 0.5);
+  });
+
   it("creates, changes and deletes a topic", async (t) => {
     const { db, topic } = await setUp(t, { partitions: 2, settings: { ack_timeout_ms: "5m" } });
     await db.updateTopic(topic, { settings: { max_attempts: 3 } });

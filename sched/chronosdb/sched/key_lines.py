@@ -13,7 +13,9 @@ from typing import TYPE_CHECKING, Final
 from chronosdb.sched.look_ahead import READ_STEP
 
 if TYPE_CHECKING:
-    from collections.abc import Container, Sequence
+    from collections.abc import Sequence
+
+    from chronosdb.sched.runs import RunSet
 
 #: The lines share this many positions equally, within the bounds for one line.
 LISTED: Final = 1_048_576
@@ -75,7 +77,7 @@ class KeyLines:
             if position not in line.positions[index : index + 1]:
                 line.positions.insert(index, position)
 
-    def first(self, key: bytes, taken: Container[int]) -> int | None:
+    def first(self, key: bytes, taken: RunSet) -> int | None:
         """Return a key's first listed position that is not `taken`, and drop those before it."""
         if (line := self._lines.get(key)) is None:
             return None

@@ -21,6 +21,7 @@ _CUT_OFF_MS: Final = 3000
 _COUNTED_MS: Final = 500
 #: The time that a fair group may take to read a key.
 _LOOK_AHEAD_MS: Final = 1000
+_KEY_LIMITS: Final = ("key_rate", "key_concurrency")
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,14 +50,23 @@ def check_controls(case: Case, verdict: Verdict) -> None:
             for i in range(len(rows)):
                 text = f"{case.at(rows, i)} sent an event to the paused group {period.group}"
                 verdict.violate("I24", text, place(rows, i), (period.line, None))
-        if period.controls["rate"] is not None:
-            _check_rate(case, period, rows, verdict)
-        if period.controls["concurrency"] is not None:
-            _check_concurrency(case, period, verdict)
+        _check_limits(case, period, rows, verdict)
     for log, of_log in delivered.by("log").items():
         for group, own in of_log.by("group").items():
             if has_mode(case, log, group, "fair"):
                 _check_turns(case, own, verdict)
+
+
+def _check_limits(case: Case, period: _Period, rows: Rows, verdict: Verdict) -> None:
+    if period.controls["rate"] is not None:
+        _check_rate(case, period, rows, verdict)
+    if period.controls["concurrency"] is not None:
+        _check_concurrency(case, period, verdict)
+    if period.controls.get("key_rate"):
+        _check_key_rate(case, period, rows, verdict)
+    if period.controls.get("key_concurrency"):
+        for key in sorted({one.seen["key"] for one in case.tables.seen("held")} - {""}):
+            _check_concurrency(case, period, verdict, key)
 
 
 def _periods(case: Case) -> Iterator[_Period]:
@@ -77,13 +87,19 @@ def _periods(case: Case) -> Iterator[_Period]:
 def _check_rate(case: Case, period: _Period, rows: Rows, verdict: Verdict) -> None:
     """Check every interval between two deliveries against the rate and the bursts."""
     tables, rate, slack_ms = case.tables, period.controls["rate"], case.tables.slack_ms()
-    rows = rows.where(np.argsort(rows["sent_ms"], kind="stable"))
     epochs_ms = tables.epochs["ts"][tables.epochs["log"] == tables.log(period.topic, 0)]
     keepers = 1 + ((epochs_ms > period.start_ms - 2 * slack_ms) & (epochs_ms < period.end_ms)).sum()
     nodes = len(case.logs_of(period.topic)) if len(tables.traced.all()) else 1
     allowed = (1 + rate / 10) * (keepers + nodes) + rate * (slack_ms + 1) / 1000
-    excess = np.arange(len(rows)) - rate * (rows["sent_ms"] - period.start_ms) / 1000
     verdict.judge("I24", "deliveries under a rate", len(rows))
+    _check_bursts(period, rows, rate, allowed, verdict)
+
+
+def _check_bursts(
+    period: _Period, rows: Rows, rate: float, allowed: float, verdict: Verdict
+) -> None:
+    rows = rows.where(np.argsort(rows["sent_ms"], kind="stable"))
+    excess = np.arange(len(rows)) - rate * (rows["sent_ms"] - period.start_ms) / 1000
     verdict.violate_rows(
         "I24",
         rows,
@@ -93,22 +109,46 @@ def _check_rate(case: Case, period: _Period, rows: Rows, verdict: Verdict) -> No
     )
 
 
-def _check_concurrency(case: Case, period: _Period, verdict: Verdict) -> None:
-    """Count the leases that overlap. A successful extension proves that one lasted until then."""
-    slack_ms, limit = case.tables.slack_ms(), period.controls["concurrency"]
-    if any(
+def _check_key_rate(case: Case, period: _Period, rows: Rows, verdict: Verdict) -> None:
+    """Check each key's deliveries in the same way. A new leader or a reset starts afresh."""
+    tables = case.tables
+    rate = period.controls["key_rate"]
+    for log, of_log in rows.where(rows["key"] != NONE).by("log").items():
+        epochs_ms = tables.epochs["ts"][tables.epochs["log"] == log]
+        starts = (
+            1 + _resets(case, period) + (epochs_ms > period.start_ms - 2 * tables.slack_ms()).sum()
+        )
+        allowed = (1 + rate / 10) * starts + rate * (tables.slack_ms() + 1) / 1000
+        for own in of_log.by("key").values():
+            verdict.judge("I24", "deliveries under a key's rate", len(own))
+            _check_bursts(period, own, rate, allowed, verdict)
+
+
+def _resets(case: Case, period: _Period) -> int:
+    slack_ms = case.tables.slack_ms()
+    return sum(
         one.call.wall_ms < period.end_ms + slack_ms and one.wall_ret > period.start_ms - slack_ms
         for one in case.tables.asked("reset_group")
-    ):
+    )
+
+
+def _check_concurrency(case: Case, period: _Period, verdict: Verdict, key: str = "") -> None:
+    """Count the leases that overlap. A successful extension proves that one lasted until then."""
+    slack_ms = case.tables.slack_ms()
+    limit = period.controls["key_concurrency" if key else "concurrency"]
+    if _resets(case, period):
         return  # The extension may have been that of a later delivery.
     edges = []
     for one in case.tables.seen("held"):
         sent_ms = one.seen["sent_ms"]
         until_ms = min(one.seen["until_ms"], sent_ms + _COUNTED_MS) - slack_ms
         is_own = (one.seen["topic"], one.seen["group"]) == (period.topic, period.group)
+        is_own &= key in {"", one.seen.get("key")}
         if is_own and period.start_ms < sent_ms < min(period.end_ms, until_ms - slack_ms):
             edges += [(sent_ms + slack_ms, 1, one.line), (until_ms, -1, one.line)]
-    verdict.judge("I24", "leases under a limit", len(edges) // 2)
+    verdict.judge(
+        "I24", "leases under a key's limit" if key else "leases under a limit", len(edges) // 2
+    )
     leases = 0
     for _, step, line in sorted(edges):
         leases += step
@@ -136,6 +176,9 @@ def _check_turns(case: Case, rows: Rows, verdict: Verdict) -> None:
         own = np.flatnonzero(keys == key)
         since_ms[own[1:]] = np.maximum(since_ms[own[1:]], np.maximum.accumulate(sent_ms[own])[:-1])
     excused = disturbed(disturbances(case, number, group), since_ms - slack_ms, first["t"])
+    for one in tables.asked("steer"):  # A key at its limit misses turns.
+        if one.args["group"] == name and any(map(one.args["change"].get, _KEY_LIMITS)):
+            excused |= sent_ms >= one.call.wall_ms - slack_ms
     allowed = 1 + max(one.args["credits"] for one in joins)
     for i in np.flatnonzero(~excused & (since_ms + slack_ms < sent_ms - slack_ms)).tolist():
         between = (sent_ms > since_ms[i] + slack_ms) & (sent_ms < sent_ms[i] - slack_ms)

@@ -29,6 +29,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
     AuthError,
     ChronosError,
+    Conflict,
     InvalidArgument,
     LeaseLost,
     NotFound,
@@ -41,7 +42,7 @@ from chronosdb.wire.reuse import TransactAtLevel4, needs_level_4
 _MERGED_EFFECTS: Final = MAX_TRANSACTION_TOPICS
 _MERGED_BYTES: Final = 1024 * 1024
 #: Errors which prove that an attempt committed nothing.
-_REFUSALS: Final = (AuthError, InvalidArgument, NotFound, Overloaded)
+_REFUSALS: Final = (AuthError, Conflict, InvalidArgument, NotFound, Overloaded)
 
 
 class _Refused(Exception):

@@ -1,0 +1,192 @@
+"""The queue with limits per key, against a model that knows every event's key."""
+
+from collections import Counter
+from random import Random
+
+import pytest
+
+from chronosdb.sched import (
+    Cursor,
+    FairQueue,
+    KeyLimits,
+    Lease,
+    LimitedQueue,
+    Retry,
+    RetryPolicy,
+    RunSet,
+    key_limits,
+    key_lines,
+    limited,
+    look_ahead,
+)
+from tests.sched.test_fair import positions
+from tests.support.soak import soak_after
+
+POLICY = RetryPolicy(ack_timeout_ms=10**9)
+
+
+def limited_queue(before=None, **limits):
+    before = before or FairQueue(POLICY, Cursor(0))
+    queue = LimitedQueue(before.policy, before.cursor, lambda: None)
+    queue.adopt(before)
+    queue.set_limits(KeyLimits(**limits))
+    return queue
+
+
+def read(queue, keys, now_ms=0, most=None):
+    """Give a queue all the keys that it wants, `most` at a time. Return how many it read again."""
+    reread = 0
+    while True:
+        queue.has_work(len(keys), now_ms)
+        if run := queue.rereads_wanted(0, len(keys)):
+            queue.add_rereads(run[0], keys[slice(*run)][:most])
+            reread += run[1] - run[0]
+        elif run := queue.keys_wanted(0, len(keys)):
+            queue.add_keys(run[0], keys[slice(*run)][:most])
+        else:
+            return reread
+
+
+def take(queue, keys, now_ms=0):
+    read(queue, keys, now_ms)
+    return positions(queue.take(1, 10_000, len(keys), now_ms))
+
+
+def finish(queue, position):
+    for run in queue.ack(position, position + 1, position + 1):
+        queue.commit(*run)
+
+
+class Walk:
+    """Random steps on a queue and its model."""
+
+    def __init__(self, rng):
+        self.rng = rng
+        self.limit = rng.randint(1, 3)
+        self.queue = limited_queue(concurrency=self.limit)
+        self.keys = []
+        #: Attempts by position.
+        self.waiting, self.running = {}, {}
+
+    def allowed(self):
+        leases = Counter(self.keys[at] for at in self.running)
+        last_first = sorted(self.waiting, key=lambda at: (self.waiting[at] == 1, at), reverse=True)
+        heads = {self.keys[at]: at for at in last_first}
+        return [at for key, at in heads.items() if key is None or leases[key] < self.limit]
+
+    def add(self):
+        self.waiting[len(self.keys)] = 1
+        self.keys += self.rng.choices((b"a", b"b", b"c" * 40, None), (6, 3, 1, 1))
+
+    def take(self):
+        read(self.queue, self.keys, most=self.rng.randint(1, 4))
+        grants = self.queue.take(1, self.rng.randint(1, 5), len(self.keys), 0)
+        assert bool(grants) == bool(self.allowed())
+        sent = positions(grants)[: self.rng.randint(0, 5)]
+        self.queue.undo_take(grants, len(sent), 0)
+        for at in sent:
+            assert at in self.allowed()
+            self.running[at] = self.waiting.pop(at)
+
+    def finish(self):
+        if events := self.waiting if self.rng.random() < 0.2 else self.running:
+            del events[at := self.rng.choice(list(events))]
+            finish(self.queue, at)
+
+    def give_back(self):
+        if not self.running:
+            return
+        at = self.rng.choice(list(self.running))
+        attempt = self.waiting[at] = self.running.pop(at)
+        if self.rng.random() < 0.5:
+            self.queue.put_back(at, at + 1, 1, attempt, 0)
+        else:
+            self.queue.give_back(at, at + 1, 1, attempt, now_ms=0, started=True)
+            self.waiting[at] += 1
+
+    def renew(self):
+        self.queue = limited_queue(self.queue, concurrency=self.limit)
+
+
+@pytest.mark.parametrize("seed", soak_after(20, range(100)))
+def test_exactly_the_keys_below_their_limit_are_served_each_in_order(monkeypatch, seed):
+    rng = Random(seed)
+    monkeypatch.setattr(key_lines, "LINE_MAX", rng.choice((1, 2, 5)))
+    for module in (key_lines, limited, look_ahead):
+        monkeypatch.setattr(module, "READ_STEP", 4)
+    walk = Walk(rng)
+    steps = walk.add, walk.take, walk.finish, walk.give_back, walk.renew
+    for step in rng.choices(steps, (24, 20, 20, 8, 1), k=600):
+        step()
+
+
+def test_no_backlog_hides_another_key():
+    keys = [*[b"a", b"b"] * 150_000, b"small"]
+    assert take(limited_queue(concurrency=1), keys) == [0, 1, 300_000]
+
+
+def test_keys_share_the_reads_of_their_tails(monkeypatch):
+    monkeypatch.setattr(key_lines, "LINE_MAX", 16)
+    keys = [b"%d" % (n % 200) for n in range(8000)]
+    queue, reread = limited_queue(concurrency=1), 0
+    while queue.lag(len(keys)):
+        reread += read(queue, keys)
+        finish(queue, queue.take(1, 1, len(keys), 0)[0].start)
+    assert reread < 3 * len(keys)
+
+
+@pytest.mark.parametrize("rate", [0.5, 7, 300])
+def test_a_key_gets_its_rate_even_if_timers_are_late(rate):
+    queue, keys = limited_queue(rate=rate), [b"a"] * 4000
+    now_ms = count = 0
+    while now_ms < 10_000:
+        count += len(take(queue, keys, now_ms))
+        assert count <= 1 + rate * (now_ms + 100) / 1000
+        now_ms = queue.next_event_ms() + 9
+    assert count >= 10 * rate
+
+
+def test_an_event_that_was_not_sent_uses_no_rate():
+    queue, keys = limited_queue(rate=1), [b"a", b"b", b"a", b"b"]
+    read(queue, keys)
+    queue.undo_take(queue.take(1, 9, 4, 0), 1, 0)
+    assert take(queue, keys) == [1]
+
+
+def test_a_key_without_events_has_no_timer():
+    queue = limited_queue(rate=1)
+    finish(queue, *take(queue, [b"a"]))
+    assert queue.next_event_ms() is None
+
+
+def test_a_clock_that_steps_back_does_not_lengthen_a_wait():
+    queue, keys = limited_queue(rate=1), [b"a", b"a"]
+    take(queue, keys, 50_000)
+    queue.set_back(50_000, 0)
+    assert (take(queue, keys, 999), take(queue, keys, 1000)) == ([], [1])
+
+
+def test_the_rate_of_the_key_served_longest_ago_is_forgotten_first(monkeypatch):
+    monkeypatch.setattr(key_limits, "PACED_MAX", 2)
+    queue, keys = limited_queue(rate=1), [b"a", b"b", b"c"]
+    take(queue, keys)
+    assert [queue.is_at_limit(key, 0) for key in keys] == [False, True, True]
+
+
+def test_a_lease_of_a_former_leader_counts():
+    before, keys = FairQueue(POLICY, Cursor(0), {0: Retry(2, 0)}), [b"a", b"b", b"a", b"c"]
+    before.withhold(RunSet([(1, 3)]), 0)
+    queue = limited_queue(before, concurrency=1)
+    assert take(queue, keys) == [3]
+    queue.resume(2, 3, Lease(2, 1, 9), lambda _: False)
+    queue.end_withholding()
+    assert take(queue, keys) == [1]
+    finish(queue, 2)
+    assert take(queue, keys) == [0]
+
+
+def test_a_queue_that_is_full_of_retries_keeps_the_limit():
+    retries = dict.fromkeys((1, 2), Retry(2, 0))
+    queue = limited_queue(FairQueue(RetryPolicy(max_waiting=2), Cursor(0), retries), concurrency=1)
+    keys = [b"b", b"a", b"a"]
+    assert (take(queue, keys), take(queue, keys)) == ([1], [0])
