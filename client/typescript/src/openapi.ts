@@ -268,6 +268,24 @@ export interface paths {
         patch?: never;
         trace?: never;
     };
+    "/topics/{topic}/groups/{group}": {
+        parameters: {
+            query?: never;
+            header?: never;
+            path?: never;
+            cookie?: never;
+        };
+        get?: never;
+        /** Create a group before its consumers start, or confirm that it exists. */
+        put: operations["create_group"];
+        post?: never;
+        delete?: never;
+        options?: never;
+        head?: never;
+        /** Change some of a group's limits and retry settings. */
+        patch: operations["update_group"];
+        trace?: never;
+    };
     "/topics/{topic}/story": {
         parameters: {
             query?: never;
@@ -855,6 +873,56 @@ export interface components {
             lease: number | string;
             /** @description The `worker` of the pull. A lease that another worker now has is then left alone. */
             worker?: components["schemas"]["WorkerName"] | null;
+        };
+        /**
+         * GroupControls
+         * @description A consumer group's pause, limits and retry settings.
+         *
+         *     A limit of None is no limit, and a retry setting of None is the topic's.
+         *
+         *     Attributes:
+         *         paused_ms: When the group was paused, in epoch ms.
+         *         rate: The deliveries per second to all members together.
+         *         concurrency: The events that all members together may hold unacknowledged.
+         *         handler_rate: The `group_rate` of a worker's handler. It is the `rate` unless that was set.
+         *         key_rate: The deliveries per second of each key, in a fair group.
+         *         key_concurrency: The unacknowledged events of each key, in a fair group.
+         */
+        GroupControls: {
+            /** @description Whether the group is paused. */
+            paused: boolean;
+            /** @description When the group was paused, in epoch ms; null if it is not. */
+            paused_ms: number | null;
+            /** @description Why the group is paused; may be empty. */
+            pause_reason: string;
+            /** @description The most deliveries per second to all members; null for no limit. */
+            rate: number | null;
+            /** @description The most unacknowledged events of all members together; null for no limit. */
+            concurrency: number | null;
+            /** @description The failures that make an event a dead letter; null for the topic's. */
+            max_attempts: number | null;
+            /** @description The time within which to ack a delivery; null for the topic's. */
+            ack_timeout_ms: number | null;
+            /** @description The wait before the first retry; null for the topic's. */
+            backoff_ms: number | null;
+            /** @description The longest wait before a retry; null for the topic's. */
+            backoff_max_ms: number | null;
+            /** @description The `group_rate` of a worker's handler, which applies unless `rate` is set. */
+            handler_rate: number | null;
+            /** @description In a fair group, the most deliveries per second of each key. */
+            key_rate: number | null;
+            /** @description In a fair group, the most unacknowledged events of each key. */
+            key_concurrency: number | null;
+        };
+        /**
+         * GroupChange
+         * @description The limits and retry settings to change. Null removes one.
+         */
+        GroupChange: {
+            /** @description Settings by name: `rate`, `concurrency`, `key_rate`, `key_concurrency`, or a retry setting such as `max_attempts`. Durations may be text such as "5m". */
+            settings: {
+                [key: string]: number | string | null;
+            };
         };
         /**
          * Story
@@ -2244,6 +2312,108 @@ export interface operations {
                     [name: string]: unknown;
                 };
                 content?: never;
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    create_group: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody?: {
+            content: {
+                "application/json": {
+                    /** @description How the group's members share its events. */
+                    mode?: ("fair" | "kafka" | "keyed" | "ordered" | "shared") | null;
+                    /**
+                     * @description Where a new group starts: "earliest", "latest" or a time. Epoch milliseconds, a time such as "2030-01-31T08:00Z", or "now".
+                     * @default earliest
+                     */
+                    start?: number | string;
+                };
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["GroupControls"];
+                };
+            };
+            /** @description An error. */
+            503: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+            /** @description An error. */
+            "4XX": {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/problem+json": components["schemas"]["ProblemDetails"];
+                };
+            };
+        };
+    };
+    update_group: {
+        parameters: {
+            query?: never;
+            header?: never;
+            path: {
+                /** @description The topic's name. */
+                topic: string;
+                /** @description The consumer group's name. */
+                group: string;
+            };
+            cookie?: never;
+        };
+        requestBody: {
+            content: {
+                "application/json": components["schemas"]["GroupChange"];
+            };
+        };
+        responses: {
+            /** @description Success. */
+            200: {
+                headers: {
+                    [name: string]: unknown;
+                };
+                content: {
+                    "application/json": components["schemas"]["GroupControls"];
+                };
             };
             /** @description An error. */
             503: {
