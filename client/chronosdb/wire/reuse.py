@@ -12,8 +12,6 @@ from chronosdb.wire.effects import Verb
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import MAX_DELAY_MS
 
-_REQUESTS: Final = {Verb.REPLACE: m.Replace, Verb.DEBOUNCE: m.Debounce, Verb.KEEP: m.KeepPending}
-
 
 class Reuse(NamedTuple):
     """What a publish does about a pending event with its id. One that has ended is no obstacle."""
@@ -30,14 +28,11 @@ class Reuse(NamedTuple):
         return KEEP if isinstance(request, m.KeepPending) else REPLACE
 
     @property
-    def kind(self) -> type[m.Replace]:
-        """The class of its request."""
-        return _REQUESTS[self.verb]
-
-    @property
     def request(self) -> Callable[..., m.Replace]:
         """The constructor of its request, which takes the fields of a `Replace`."""
-        return partial(m.Debounce, max_wait_ms=self.max_wait_ms) if self.max_wait_ms else self.kind
+        if self.max_wait_ms:
+            return partial(m.Debounce, max_wait_ms=self.max_wait_ms)
+        return m.KeepPending if self == KEEP else m.Replace
 
     def missing_id(self, events: str = "the event") -> InvalidArgument:
         """Return the error for events that have no id."""

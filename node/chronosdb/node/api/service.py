@@ -8,7 +8,7 @@ Operations raise only `ChronosError`. Results with several fields reuse the resp
 The `submit_*` operations are for pipelining. They queue a request and return, suspending only to
 open a partition on first use, so awaiting them in turn preserves request order and needs no task.
 Each either raises, or later calls its `done` callback once with the result or error.
-`submit_publish` and `submit_replace` are plain functions, so that a socket callback can call them.
+`submit_publish` and its variants are plain functions, so that a socket callback can call them.
 
 `publish`, `get`, `cancel` and `reschedule` work on any node. Other operations on a partition
 raise `NotLeader` unless this node leads it, or `Session.forwards` applies.

@@ -62,18 +62,11 @@ class Transactions:
         """Tell whether a replacement must search all partitions of a topic. Raises NotFound."""
         return self._locator.may_be_displaced(self._broker.topic(topic))
 
-    async def replace(
-        self,
-        leader: Partition,
-        batch: EventBatch,
-        outcome: PublishOutcome,
-        acks: int | None,
-        token: bytes,
-        *,
-        reuse: Reuse,
-    ) -> None:
+    async def replace(self, leader: Partition, request: m.Replace, outcome: PublishOutcome) -> None:
         """Queue a replacement. Events that are in other partitions are cancelled as its effects."""
         topic = self._broker.topic(leader.id.topic)
+        batch = EventBatch(request.batch)
+        reuse = Reuse.of(request)
         effects = Effects(bytes([reuse.verb]) * batch.count, batch)
         entries = [
             entry
@@ -81,7 +74,12 @@ class Transactions:
             for entry in entries_of(_log(topic, index), cancels, leader.transaction_bytes)
         ]
         submit = partial(
-            leader.publish, batch, acks=acks, token=token, reuse=reuse, elsewhere=entries
+            leader.publish,
+            batch,
+            acks=request.acks,
+            token=request.token,
+            reuse=reuse,
+            elsewhere=entries,
         )
         if not entries:
             submit(outcome)
@@ -103,10 +101,7 @@ class Transactions:
 
     async def _replace_here(self, leader: Partition, request: m.Replace) -> m.Published:
         done = Future[Placement | ChronosError]()
-        batch = EventBatch(request.batch)
-        await self.replace(
-            leader, batch, done.set, request.acks, request.token, reuse=Reuse.of(request)
-        )
+        await self.replace(leader, request, done.set)
         with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
             if isinstance(placement := await done.get(), ChronosError):
                 raise placement

@@ -7,7 +7,7 @@ from functools import partial
 from typing import cast
 
 from chronosdb.node.api import events
-from chronosdb.node.api.access import Action, Permission
+from chronosdb.node.api.access import Action, Permission, Resource
 from chronosdb.node.api.base_session import BaseSession, Done, Work
 from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import on_topic
@@ -24,10 +24,16 @@ from chronosdb.wire.reuse import KEEP, REPLACE, Reuse
 from chronosdb.wire.single import SingleEvent, single_event
 
 
-def _also_change(
-    session: object, topic: str, *_: object, reuse: Reuse = REPLACE, **__: object
-) -> tuple[Permission, ...]:
-    return () if reuse == KEEP else (Permission(Action.CHANGE, on_topic(session, topic)),)
+def _also_change(session: object, topic: str, *_: object, **__: object) -> tuple[Permission]:
+    return (Permission(Action.CHANGE, on_topic(session, topic)),)
+
+
+def _on_its_topic(session: object, request: m.Replace, **_: object) -> Resource:
+    return on_topic(session, request.topic)
+
+
+def _also_change_its_topic(session: object, request: m.Replace, **_: object) -> tuple[Permission]:
+    return _also_change(session, request.topic)
 
 
 class EventOperations(BaseSession):
@@ -56,18 +62,46 @@ class EventOperations(BaseSession):
         batch: bytes | memoryview,
         token: bytes,
         *,
-        reuse: Reuse = REPLACE,
         acks: int | None = None,
         partitions: int = 0,
     ) -> events.PublishResult:
-        """Store a batch, and atomically cancel or keep the pending events that have the same ids.
+        """Store a batch, and atomically cancel the pending events that have the same ids.
 
         `token` must be unique to the request. Repeating it returns the first result.
         """
-        self._require(reuse.kind)
-        checked = self._admit_batch(batch)
-        request = reuse.request(NO_REQUEST, topic, partition, checked.blob, token, acks, partitions)
-        return events.PublishResult.of(await self._router.call(request), checked.count)
+        fields = topic, partition, memoryview(batch), token, acks, partitions
+        return await self._reuse(m.Replace(NO_REQUEST, *fields))
+
+    @operation(Action.PUBLISH, on_topic, m.Debounce, _also_change)
+    async def debounce(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        token: bytes,
+        *,
+        max_wait_ms: int,
+        acks: int | None = None,
+        partitions: int = 0,
+    ) -> events.PublishResult:
+        """Like `replace`, and have the events or their replacements due within `max_wait_ms`."""
+        fields = topic, partition, memoryview(batch), token, acks, partitions
+        return await self._reuse(m.Debounce(NO_REQUEST, *fields, max_wait_ms))
+
+    @operation(Action.PUBLISH, on_topic, m.KeepPending)
+    async def keep_pending(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        token: bytes,
+        *,
+        acks: int | None = None,
+        partitions: int = 0,
+    ) -> events.PublishResult:
+        """Store those events whose ids are not pending; see `replace` for the `token`."""
+        fields = topic, partition, memoryview(batch), token, acks, partitions
+        return await self._reuse(m.KeepPending(NO_REQUEST, *fields))
 
     @operation(Action.READ, on_topic, m.Get)
     async def get(
@@ -125,36 +159,22 @@ class EventOperations(BaseSession):
         """
         return self._submit((topic, partition, partitions), batch, acks, b"", done)
 
-    @operation(Action.PUBLISH, on_topic, m.Replace, _also_change)
-    def submit_replace(
-        self,
-        topic: str,
-        partition: int,
-        batch: bytes | memoryview,
-        token: bytes,
-        *,
-        reuse: Reuse = REPLACE,
-        acks: int | None = None,
-        partitions: int = 0,
-        done: Done[m.Published],
-    ) -> Work | None:
+    @operation(Action.PUBLISH, _on_its_topic, m.Replace, _also_change_its_topic)
+    def submit_replace(self, request: m.Replace, *, done: Done[m.Published]) -> Work | None:
         """Queue a `replace` for a partition that this node leads; see `submit_publish`."""
-        self._require(reuse.kind)
-        target = topic, partition, partitions
-        if reuse == KEEP or not self._backend.transactions.may_be_displaced(topic):
-            return self._submit(target, batch, acks, token, done, reuse=reuse)
-        checked = self._admit_batch(batch)
+        return self._submit_reuse(request, done)
 
-        async def search_and_submit() -> None:
-            try:
-                leader, report = await self._partition(*target), partial(_report, done)
-                await self._backend.transactions.replace(
-                    leader, checked, report, acks, token, reuse=reuse
-                )
-            except (ChronosError, WalError) as error:
-                done(client_error(error))
+    @operation(Action.PUBLISH, _on_its_topic, m.Debounce, _also_change_its_topic)
+    def submit_debounce(self, request: m.Debounce, *, done: Done[m.Published]) -> Work | None:
+        """Queue a `debounce` for a partition that this node leads; see `submit_publish`."""
+        return self._submit_reuse(request, done)
 
-        return search_and_submit
+    @operation(Action.PUBLISH, _on_its_topic, m.KeepPending)
+    def submit_keep_pending(
+        self, request: m.KeepPending, *, done: Done[m.Published]
+    ) -> Work | None:
+        """Queue a `keep_pending` for a partition that this node leads; see `submit_publish`."""
+        return self._submit_reuse(request, done)
 
     @operation(Action.READ, on_topic, m.Get)
     async def submit_get(
@@ -204,6 +224,30 @@ class EventOperations(BaseSession):
         if due_ms is not None:
             _check_due(due_ms)
         (await self._partition(topic, partition, partitions)).change(message_id, due_ms, done, key)
+
+    async def _reuse(self, request: m.Replace) -> events.PublishResult:
+        self._require(type(request))
+        checked = self._admit_batch(request.batch)
+        return events.PublishResult.of(await self._router.call(request), checked.count)
+
+    def _submit_reuse(self, request: m.Replace, done: Done[m.Published]) -> Work | None:
+        self._require(type(request))
+        reuse = Reuse.of(request)
+        target = request.topic, request.partition, request.partitions
+        if reuse == KEEP or not self._backend.transactions.may_be_displaced(request.topic):
+            return self._submit(
+                target, request.batch, request.acks, request.token, done, reuse=reuse
+            )
+        self._admit_batch(request.batch)
+
+        async def search_and_submit() -> None:
+            try:
+                leader = await self._partition(*target)
+                await self._backend.transactions.replace(leader, request, partial(_report, done))
+            except (ChronosError, WalError) as error:
+                done(client_error(error))
+
+        return search_and_submit
 
     def _submit(
         self,

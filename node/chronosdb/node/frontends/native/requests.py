@@ -20,7 +20,6 @@ from chronosdb.node.runtime.streams import Stream
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ChronosError, InvalidArgument, ProtocolError
 from chronosdb.wire.limits import MAX_REASON_CHARS, PROTOCOL_VERSION
-from chronosdb.wire.reuse import Reuse
 
 #: Leader changes are announced for at most this many topics per connection. For other topics the
 #: client learns of a change from `NotLeader`.
@@ -132,20 +131,22 @@ class Requests:
         self.inflight_bytes += nbytes
         self._input.used += nbytes
         done = partial(self._published, message.request, nbytes)
-        submit = self.session.submit_publish
-        if isinstance(message, m.Replace):
-            submit = partial(
-                self.session.submit_replace, token=message.token, reuse=Reuse.of(message)
-            )
         try:
-            work = submit(
-                message.topic,
-                message.partition,
-                message.batch,
-                acks=message.acks,
-                partitions=message.partitions,
-                done=done,
-            )
+            if isinstance(message, m.Publish):
+                work = self.session.submit_publish(
+                    message.topic,
+                    message.partition,
+                    message.batch,
+                    acks=message.acks,
+                    partitions=message.partitions,
+                    done=done,
+                )
+            elif isinstance(message, m.Debounce):
+                work = self.session.submit_debounce(message, done=done)
+            elif isinstance(message, m.KeepPending):
+                work = self.session.submit_keep_pending(message, done=done)
+            else:
+                work = self.session.submit_replace(message, done=done)
         except ChronosError as error:
             done(error)
             return None

@@ -14,6 +14,7 @@ from msgspec import Meta, msgpack
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.api.access import Action
+from chronosdb.node.api.events import PublishResult
 from chronosdb.node.frontends.http.call import Call, each
 from chronosdb.node.frontends.http.endpoint import Routes
 from chronosdb.node.frontends.http.models import (
@@ -39,7 +40,7 @@ from chronosdb.wire.errors import (
     Overloaded,
 )
 from chronosdb.wire.event import check_expiry, check_message_id
-from chronosdb.wire.reuse import Reuse, check_reuse
+from chronosdb.wire.reuse import KEEP, Reuse, check_reuse
 
 routes: Final = Routes("Events")
 
@@ -184,9 +185,8 @@ async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> 
 
     async def store(partition: int) -> None:
         for indices in _batches(items, routed[partition]):
-            send, some = call.session.publish, [items[i] for i in indices]
-            if reuse := some[0].reuse:
-                send = partial(call.session.replace, token=_token(call, some), reuse=reuse)
+            some = [items[i] for i in indices]
+            send = _operation(call, some)
             batch, acks = encode_batch([item.row for item in some]), check_acks(some[0].acks)
             attempt = partial(send, topic, partition, batch, acks=acks, partitions=count)
             done = await (call.retry(attempt) if retry else attempt())
@@ -232,6 +232,18 @@ def _latest_due_ms(item: _Item, now_ms: int) -> int:
     if item.reuse and item.reuse.max_wait_ms:
         return min(item.row.due_ms, now_ms + item.reuse.max_wait_ms)
     return item.row.due_ms
+
+
+def _operation(call: Call, items: list[_Item]) -> Callable[..., Awaitable[PublishResult]]:
+    """Return the session's method that stores a batch of one kind."""
+    if (reuse := items[0].reuse) is None:
+        return call.session.publish
+    token = _token(call, items)
+    if reuse.max_wait_ms:
+        return partial(call.session.debounce, token=token, max_wait_ms=reuse.max_wait_ms)
+    return partial(
+        call.session.keep_pending if reuse == KEEP else call.session.replace, token=token
+    )
 
 
 def _token(call: Call, items: list[_Item]) -> bytes:
