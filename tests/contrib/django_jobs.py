@@ -100,3 +100,7 @@ def _report(signal, task_result, **_):
 
 signals.task_started.connect(_report)
 signals.task_finished.connect(_report)
+
+
+def tenant_of(_task, _args, kwargs):
+    return kwargs.get("tenant")

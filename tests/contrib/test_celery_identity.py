@@ -36,15 +36,18 @@ def test_one_rule_holds_for_direct_sends_the_outbox_and_priorities(
     replaces_any = seed % 4 == 3
     topics = [f"{name}.celery", f"{name}.celery__p3"]
     for topic in topics:
-        db.create_topic(topic)
+        db.create_topic(topic, 1 + 2 * (seed % 2))
 
     def send(number):
         task = rng.choice(["remind", "close"])
         task_id = rng.choice(["order-7", str(UUID(int=7))])
         retries = int(rng.random() < 0.15)
         options = {"retries": retries, "priority": rng.choice([0, 3]), "countdown": 3600}
-        app.send_task(task, task_id=task_id, headers={"number": number}, **options)
-        expected[number if retries else (task_id, replaces_any or task)] = number
+        key = rng.choice([None, "acme", "zeta"]) if seed % 3 else None
+        app.send_task(
+            task, task_id=task_id, headers={"number": number, "chronos_key": key}, **options
+        )
+        expected[number if retries else (task_id, key, replaces_any or task)] = number
 
     def waiting():
         return sorted(one.json()["headers"]["number"] for t in topics for one in db.pending(t))
@@ -111,3 +114,34 @@ def test_the_retry_of_a_revoked_task_stays_revoked(server, name, tmp_path, monke
     with site.worker("solo"):
         until(lambda: "Discarding revoked task" in log.read_text())
     assert site.labels() == ["attempt 1"]
+
+
+def test_the_relay_creates_a_queue_as_the_sender_would(server, db, name, tmp_path):
+    with (
+        Celery(broker=f"chronos://{server}/{name}", set_as_current=False) as app,
+        closing(sqlite3.connect(tmp_path / "db")) as sql,
+        open_table(f"sqlite:///{tmp_path}/db") as table,
+    ):
+        app.conf.broker_transport_options = {"fair": True, "partitions": {"celery": 3}}
+        table.create()
+        with sql, through_outbox(sql):
+            app.send_task("remind")
+        relay = Relay(db, None)
+        while relay.step(table):
+            pass
+    group = db.group(f"{name}.celery", "celery")
+    assert (group.mode, len(group.partitions)) == ("fair", 3)
+
+
+def test_a_fair_queue_limits_each_key_and_retries_keep_theirs(server, db, name, tmp_path):
+    options = {"fair": True, "partitions": 2}
+    site = Site(f"chronos://{server}/{name}", tmp_path, broker_transport_options=options)
+    for label in ("first", "second"):
+        site.send("blocked", label, headers={"chronos_key": "acme"})
+    site.send("flaky", "other", 0, headers={"chronos_key": 7})
+    db.update_group(topic := f"{name}.celery", "celery", key_concurrency=1)
+    with site.worker("threads", "-c", "4"):
+        until(lambda: site.counts() == {"first": 1, "other": 3})
+        (tmp_path / "first").touch()
+        until(lambda: "second" in site.labels())
+    assert (db.topic(topic).partitions, len(list(db.replay(topic, key="7")))) == (2, 3)

@@ -574,3 +574,24 @@ def test_a_failed_tasks_span_is_an_error_and_names_the_task(jobs, site, db):
         "code.function.name": "tests.contrib.django_jobs.flaky",
         "error.type": "KeyError",
     }
+
+
+def test_a_fair_queue_limits_the_keys_that_a_function_chooses(bare, jobs, db):
+    options = {"key": f"{jobs.__name__}.tenant_of", "fair": {"default": True}, "partitions": 2}
+    with bare.configured(**options):
+        first, second, *others = [jobs.echo.enqueue(tenant=one) for one in (7, 7, 8, None)]
+        db.update_group(topic := f"{bare.prefix}.default", "django", key_rate=0.0001)
+        with bare.worker():
+            assert {finished(one).status for one in (first, *others)} == {"SUCCESSFUL"}
+            assert db.story(topic, second.id).of("django").key_limited
+    assert db.topic(topic).partitions == 2
+
+
+@pytest.mark.usefixtures("jobs")
+@pytest.mark.parametrize(
+    "options", [{"fair": "yes"}, {"partitions": {"mail": 0}}, {"key": "no.such"}]
+)
+def test_a_bad_option_for_tenants_is_named(options):
+    config = import_module("chronosdb.contrib.django.config").Config
+    with pytest.raises(ImproperlyConfigured, match=next(iter(options))):
+        config.of("default", options).key_function()

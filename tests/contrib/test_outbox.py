@@ -418,3 +418,14 @@ def test_only_a_task_supersedes_a_parked_row_of_another_priority(
             outbox.publish(sql, topic, json={"headers": headers}, message_id="a", after=after)
         drain(db, table)
     assert table.backlog().parked == parked
+
+
+def test_a_row_can_keep_an_event_or_limit_its_wait(db, dsn, table, name):
+    event = {"message_id": "a", "after": "3d"}
+    with committed(dsn) as connection:
+        outbox.publish(connection, name, "first", **event, replace=True, max_wait="1h")
+        outbox.publish(connection, name, "dropped", **event, if_pending="keep")
+        outbox.publish(connection, name, "other", message_id="b", if_pending="keep")
+    drain(db, table)
+    assert payloads(db, name, 2) == ["first", "other"]
+    assert db.get(name, "a").schedule_ts <= now_ms() + 3_600_000

@@ -73,6 +73,7 @@ from chronosdb.wire.messages import (
     WorkerInfo,
 )
 from chronosdb.wire.retention import RetentionWarning
+from chronosdb.wire.reuse import check_reuse
 from chronosdb.wire.time_warning import ImplausibleTimeWarning
 
 __all__ = [
@@ -146,6 +147,7 @@ __all__ = [
     "WorkerStuck",
     "add_publish_hook",
     "add_worker_middleware",
+    "check_reuse",
     "check_timing",
     "connect",
     "prepare_event",

@@ -1,8 +1,8 @@
 """Which waiting Celery task a new one replaces. The transport and the outbox relay both ask here.
 
 A *schedule* is a task's first run, planned for some time. It replaces the waiting schedules that have
-its queue, task id and task name, whatever their priorities. Nothing else replaces or is replaced.
-A schedule's event has the task's id, or else a second id that includes the task's name.
+its queue, task id, key and task name, whatever their priorities. Nothing else replaces or is replaced.
+A schedule's event has the task's id, or else a second id that includes the task's name and key.
 
 A relay may run without Celery, so this module does not import it.
 """
@@ -35,6 +35,7 @@ class Identity(NamedTuple):
     task_id: object
     #: None for any task.
     task: str | None
+    key: bytes | None = None
 
     @property
     def first_id(self) -> str:
@@ -44,21 +45,25 @@ class Identity(NamedTuple):
     @property
     def second_id(self) -> str:
         """The event id that only schedules of this identity take."""
-        return event_id(f"{self.task_id}/{self.task or '*'}")
+        suffix = f"/{self.key.hex()}" if self.key else ""
+        return event_id(f"{self.task_id}/{self.task or '*'}{suffix}")
 
     def replaces(self, earlier: Event | StoredEvent) -> bool:
         """Tell whether an event under one of these ids is a schedule that must give way."""
         headers = task_headers(earlier.payload)
-        return is_schedule(headers) and self.task in {None, str(headers["task"])}
+        is_rival = is_schedule(headers) and earlier.key == self.key
+        return is_rival and self.task in {None, str(headers["task"])}
 
     def rivals(
-        self, topics: Iterable[str], waiting: Callable[[str, str], Event | StoredEvent | None]
+        self,
+        topics: Iterable[str],
+        waiting: Callable[[str, str, bytes | None], Event | StoredEvent | None],
     ) -> dict[tuple[str, str], object]:
         """Return the send ids of the schedules to replace, by topic and event id."""
         return {
             place: event.meta.get("send_id")
             for place in product(topics, (self.first_id, self.second_id))
-            if (event := waiting(*place)) is not None and self.replaces(event)
+            if (event := waiting(*place, self.key)) is not None and self.replaces(event)
         }
 
 
@@ -84,10 +89,10 @@ class Bands:
         return sorted(bands)
 
 
-def look_up(db: SyncClient, topic: str, name: str) -> StoredEvent | None:
+def look_up(db: SyncClient, topic: str, name: str, key: bytes | None = None) -> StoredEvent | None:
     """Return an event, unless it or its topic is missing, or this user may not read it."""
     with suppress(NotFound, AuthError):
-        return db.get(topic, name)
+        return db.get(topic, name, key=key)
     return None
 
 

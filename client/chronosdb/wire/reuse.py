@@ -46,7 +46,7 @@ KEEP: Final = Reuse(Verb.KEEP)
 
 
 def check_reuse(replace: bool, max_wait: object, if_pending: object) -> Reuse | None:
-    """Validate the three options, and return None for a plain publish.
+    """Validate these options of a publish without a node. Return None if none is set.
 
     Raises:
         TypeError, InvalidArgument: one is invalid, or contradicts another.

@@ -63,7 +63,7 @@ class Broker:
         self.names = names = Names(settings.prefix)
         self.exchanges: dict[str, Exchange] = {}
         self.bindings = Bindings(self.db, names.bindings)
-        self.queues = Queues(self.db, names, self.bindings, steps)
+        self.queues = Queues(self.db, names, self.bindings, steps, settings.layouts)
         self.mailboxes = Mailboxes(self.db, names, self.bindings)
         self.revocations = Revocations(self.db, names.revoked)
         self.watch = Watch(self.db, names.bindings, self._refresh)
@@ -169,9 +169,10 @@ class Broker:
                 if queue
                 else self.mailboxes.create(envelope.exchange)
             )
-            diversion.publish(
-                topic, **blind_event(envelope, send_id, replaces_any=self._replaces_any)
-            )
+            event = blind_event(envelope, send_id, replaces_any=self._replaces_any)
+            if diversion.is_offline:
+                event["layout"] = self.queues.layouts.of(queue)
+            diversion.publish(topic, **event)
         elif diversion is not None and envelope.is_old_task:
             raise ChannelError("beat and the outbox need task_protocol = 2; the task was not sent")
         elif queue:

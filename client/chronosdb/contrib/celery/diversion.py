@@ -18,6 +18,7 @@ class Diversion:
     #: Takes a queue's topic, and the other arguments of `publish`.
     publish: Callable[..., object]
     #: Whether it creates missing topics later, so that a task for a named queue needs no node now.
+    #: `publish` then also takes the queue's `layout`.
     is_offline: bool
 
 

@@ -16,6 +16,7 @@ _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 #: 2001. An earlier time is simply due, and the client would take it for seconds.
 _PLAUSIBLE_MS: Final = 10**12
 _TRANSIENT: Final = 1
+_KEY_HEADER: Final = "chronos_key"
 
 
 @dataclass(slots=True)
@@ -64,6 +65,14 @@ class Envelope:
     def task_id(self) -> Any:
         """The task's id, or None if the headers name no task."""
         return self.headers.get("id") if "task" in self.headers else None
+
+    @property
+    def key(self) -> bytes | None:
+        """The key of the task's event, from the header that the application may set."""
+        given = self.headers.get(_KEY_HEADER)
+        if given is None:
+            return None
+        return (given if isinstance(given, bytes) else str(given).encode()) or None
 
     @property
     def is_old_task(self) -> bool:

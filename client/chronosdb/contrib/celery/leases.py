@@ -7,12 +7,13 @@ from collections import OrderedDict, deque
 from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass
-from typing import Final, TypeAlias
+from typing import Final, Literal, TypeAlias
 
 from chronosdb.client import ChronosError, ConnectionLost, NotFound
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.runtime import new_lock
+from chronosdb.contrib.celery.topics import group_mode
 
 log: Final = logging.getLogger("chronosdb.celery")
 
@@ -43,6 +44,7 @@ class Feed:
         rank: tuple[int, int],
         capacity: int,
         *,
+        mode: Literal["shared", "fair"],
         wake: Callable[[], None],
         reserves: bool = False,
     ) -> None:
@@ -56,7 +58,7 @@ class Feed:
             db.consume(
                 topic,
                 group=GROUP,
-                mode="shared",
+                mode=mode,
                 credits=capacity,
                 max_runtime=_MAX_RUNTIME,
                 max_stall=_MAX_STALL,
@@ -133,13 +135,26 @@ class Leases:
                 feed.capacity = self._capacity
         self._wake()
 
+    def _mode(self, topic: str) -> Literal["shared", "fair"]:
+        """Return the mode to subscribe with, which is that of the topic's group."""
+        return "fair" if group_mode(self._db, topic) == "fair" else "shared"
+
     def has_feed(self, topic: str, tag: str) -> bool:
         """Tell whether a consumer is subscribed to a topic."""
         return any((feed.topic, feed.tag) == (topic, tag) for feed in self._feeds)
 
     def subscribe(self, topic: str, tag: str, rank: tuple[int, int], *, reserves: bool) -> None:
         """Consume a topic. The feeds of the lowest rank are served first, and equal ones in turn."""
-        feed = Feed(self._db, topic, tag, rank, self._capacity, wake=self._wake, reserves=reserves)
+        feed = Feed(
+            self._db,
+            topic,
+            tag,
+            rank,
+            self._capacity,
+            mode=self._mode(topic),
+            wake=self._wake,
+            reserves=reserves,
+        )
         self._feeds.append(feed)
         self._wake()
 
@@ -171,7 +186,7 @@ class Leases:
 
     def get(self, topic: str, timeout_s: float) -> Lease | None:
         """Take one message from a topic without a consumer."""
-        feed = Feed(self._db, topic, "", (0, 0), 1, wake=self._wake)
+        feed = Feed(self._db, topic, "", (0, 0), 1, mode=self._mode(topic), wake=self._wake)
         self._draining.append(feed)
         try:
             event = feed.events.receive(timeout_s)

@@ -1,4 +1,4 @@
-"""Stored queues: a topic for each band of priorities, each with one shared group."""
+"""Stored queues: a topic for each band of priorities, each with one shared or fair group."""
 
 from __future__ import annotations
 
@@ -15,7 +15,8 @@ from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import GROUP, Names
 from chronosdb.contrib.celery.priorities import Priorities
 from chronosdb.contrib.celery.storing import store
-from chronosdb.contrib.celery.topics import ensure_topic, has_topic, or_create
+from chronosdb.contrib.celery.topics import ensure_topic, group_mode, has_topic, or_create
+from chronosdb.contrib.queue_layout import Layouts
 from chronosdb.contrib.task_identity import Bands, split_band
 
 log: Final = logging.getLogger("chronosdb.celery")
@@ -29,8 +30,14 @@ class Queues:
     """The stored queues under one prefix."""
 
     def __init__(
-        self, db: SyncClient, names: Names, bindings: Bindings, steps: tuple[int, ...]
+        self,
+        db: SyncClient,
+        names: Names,
+        bindings: Bindings,
+        steps: tuple[int, ...],
+        layouts: Layouts,
     ) -> None:
+        self.layouts = layouts
         self._db = db
         self._names = names
         self._bindings = bindings
@@ -65,12 +72,14 @@ class Queues:
         """Create a band's topic and group unless they exist, and return the topic's name."""
         topic = self._names.queue(queue, band)
         self._bindings.add(Binding("", "direct", queue, queue))
-        ensure_topic(self._db, topic, _SETTINGS)
+        layout = self.layouts.of(queue)
+        ensure_topic(self._db, topic, {**_SETTINGS, "partitions": layout.partitions})
         # Without a group, retention would not wait for the first worker.
-        if all(group.name != GROUP for group in self._db.groups(topic)):
-            self._db.create_group(topic, GROUP, mode="shared")
-            if band:
-                self._bindings.announce(topic)
+        mode = group_mode(self._db, topic)
+        if mode is None or (layout.fair and mode != "fair"):
+            layout.create_group(self._db, topic, GROUP)
+        if mode is None and band:
+            self._bindings.announce(topic)
         self._created[topic] = queue, band
         return topic
 

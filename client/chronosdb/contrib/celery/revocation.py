@@ -122,21 +122,22 @@ class Revocations:
         outcome, send_id = story.of(GROUP), str(meta["send_id"])
         if story.event.state == "fired" and (outcome is None or outcome.state not in _UNFINISHED):
             return None
-        if not self._withdraw(topic, name):
+        if not self._withdraw(topic, name, story.event.key):
             return Event(payload=name.encode(), message_id=send_id)
         self._db.publish(
             topic,
             replace(Envelope.decode(story.event.payload), revoked=True).encode(),
             message_id=name,
+            key=story.event.key,
             meta={**meta, "revoked": True},
             replace=True,
             idempotency_key=f"revoke {send_id}",
         )
         return None
 
-    def _withdraw(self, topic: str, name: str) -> bool:
+    def _withdraw(self, topic: str, name: str, key: bytes | None) -> bool:
         try:
-            return self._db.cancel(topic, name, queued=True).outcome.endswith("cancelled")
+            return self._db.cancel(topic, name, key=key, queued=True).outcome.endswith("cancelled")
         except Overloaded:  # After a failover, the leader cannot tell who holds the event.
             return False
 

@@ -10,6 +10,7 @@ from typing import Any, Final
 from urllib.parse import parse_qsl, unquote
 
 from chronosdb.client import InvalidArgument
+from chronosdb.contrib.queue_layout import Layouts
 
 _EXAMPLE: Final = "chronos://:TOKEN@n1:9000,n2:9000/PREFIX?tls=1"
 # Not `urlsplit`, which expects one host. A token may hold any character but ";".
@@ -37,6 +38,7 @@ class Settings:
     tls_client_key: str | None
     #: Whether a delayed task also replaces another task that waits under its id.
     replace_other_tasks: bool
+    layouts: Layouts
 
     def __repr__(self) -> str:
         return f"<Settings of {self.addresses}>"
@@ -69,7 +71,13 @@ def join_urls(urls: Iterable[str]) -> tuple[str, str | None]:
 
 
 def read_settings(
-    url: str, token: str | None, use_ssl: Any, key_prefix: str, *, replace_other_tasks: bool = False
+    url: str,
+    token: str | None,
+    use_ssl: Any,
+    key_prefix: str,
+    *,
+    replace_other_tasks: bool = False,
+    layouts: Layouts | None = None,
 ) -> Settings:
     """Combine a URL with `broker_password`, `broker_use_ssl` and Redis's `global_keyprefix`."""
     parts = _match(url)
@@ -100,6 +108,7 @@ def read_settings(
         tls,
         **files,
         replace_other_tasks=replace_other_tasks,
+        layouts=layouts or Layouts(),
     )
 
 

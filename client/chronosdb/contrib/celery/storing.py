@@ -45,9 +45,13 @@ def store(
     name = _store_task(db, topic, envelope, send_id, identity, has_second=has_second)
     rivals.pop((topic, name), None)
     # A repeated send may have been replaced since its first attempt.
-    if rivals and (own := db.get(topic, name)) is not None and own.state != "cancelled":
+    if (
+        rivals
+        and (own := db.get(topic, name, key=identity.key)) is not None
+        and own.state != "cancelled"
+    ):
         for place, sender in rivals.items():
-            _cancel(db, *place, sender)
+            _cancel(db, *place, identity.key, sender)
 
 
 def blind_event(envelope: Envelope, send_id: str, *, replaces_any: bool) -> dict[str, Any]:
@@ -81,7 +85,7 @@ def _store_task(
     if envelope.is_schedule:
         names.append(identity.second_id)
     # An earlier attempt of this send may have found the ids taken.
-    if db.get(topic, send_id) is None:
+    if db.get(topic, send_id, key=identity.key) is None:
         for name in names:
             if _take_id(db, topic, name, content, identity if envelope.is_schedule else None):
                 return name
@@ -94,24 +98,25 @@ def _content(envelope: Envelope, send_id: str) -> dict[str, Any]:
         return {"payload": envelope.encode()}
     # The header makes equal messages differ, so that only a repeated send is a duplicate.
     meta = {"task": str(envelope.headers["task"]), "send_id": send_id}
-    return {"payload": envelope.encode(), "meta": meta, "at": envelope.due_ms}
+    return {"payload": envelope.encode(), "meta": meta, "at": envelope.due_ms, "key": envelope.key}
 
 
 def _identity(envelope: Envelope, *, replaces_any: bool) -> Identity:
-    return Identity(envelope.task_id, None if replaces_any else str(envelope.headers["task"]))
+    task = None if replaces_any else str(envelope.headers["task"])
+    return Identity(envelope.task_id, task, envelope.key)
 
 
-def _pending(db: SyncClient, topic: str, name: str) -> StoredEvent | None:
-    event = look_up(db, topic, name)
+def _pending(db: SyncClient, topic: str, name: str, key: bytes | None) -> StoredEvent | None:
+    event = look_up(db, topic, name, key)
     return event if event is not None and event.state == "pending" else None
 
 
-def _cancel(db: SyncClient, topic: str, name: str, send_id: object) -> None:
+def _cancel(db: SyncClient, topic: str, name: str, key: bytes | None, send_id: object) -> None:
     """Cancel the event of one send. If a concurrent send has just replaced it, put that one back."""
-    db.cancel(topic, name)
-    hit = db.get(topic, name)
+    db.cancel(topic, name, key=key)
+    hit = db.get(topic, name, key=key)
     if hit is not None and hit.state == "cancelled" and hit.meta.get("send_id") != send_id:
-        content = {"payload": hit.payload, "meta": hit.meta, "at": hit.schedule_ts}
+        content = {"payload": hit.payload, "meta": hit.meta, "at": hit.schedule_ts, "key": hit.key}
         _replace(db, topic, hit, content)
 
 
@@ -131,7 +136,7 @@ def _take_id(
     """Store a task under an id. Return False if a task that must stay is waiting under it."""
     send_id = content["meta"]["send_id"]
     for _ in range(_TRIES):
-        earlier = db.get(topic, name)
+        earlier = db.get(topic, name, key=content["key"])
         with suppress(Conflict):
             if earlier is None:
                 db.publish(topic, message_id=name, **content)
@@ -149,7 +154,7 @@ def _take_id(
 def _sender(db: SyncClient, topic: str, result: PublishResult) -> object:
     """Return the send id of the event that a publish has named. It may have been replaced since."""
     stored = db.get(topic, result.message_id)
-    if stored is not None and stored.offset == result.offset:
+    if stored and (stored.partition, stored.offset) == (result.partition, result.offset):
         return stored.meta.get("send_id")
     found = db.replay(topic, partition=result.partition, start=result.offset, end=result.offset + 1)
     return next((event.meta.get("send_id") for event in list(found)), None)

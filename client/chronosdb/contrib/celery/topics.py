@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 
 from chronosdb.client import Conflict, NotFound
 from chronosdb.client.sync import SyncClient
+from chronosdb.contrib.celery.names import GROUP
 
 T = TypeVar("T")
 
@@ -26,6 +27,11 @@ def ensure_topic(db: SyncClient, topic: str, settings: Mapping[str, Any]) -> Non
     if not has_topic(db, topic):
         with suppress(Conflict):  # Somebody else was faster.
             db.create_topic(topic, **settings)
+
+
+def group_mode(db: SyncClient, topic: str) -> str | None:
+    """Return the mode of the workers' group, or None if the topic lacks it."""
+    return next((group.mode for group in db.groups(topic) if group.name == GROUP), None)
 
 
 def or_create(use: Callable[[], T], create: Callable[[], object]) -> T:

@@ -12,6 +12,7 @@ from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.queues import RETENTION_MS
 from chronosdb.contrib.outbox.creation import creation_header
 from chronosdb.contrib.outbox.sql import adapt
+from chronosdb.contrib.queue_layout import Layout
 
 
 @contextmanager
@@ -23,8 +24,8 @@ def through_outbox(connection: object) -> Iterator[None]:
     """
     adapt(connection)
 
-    def publish(topic: str, *, meta: dict[str, Any], **event: Any) -> None:
-        header = creation_header(GROUP, RETENTION_MS)
+    def publish(topic: str, *, layout: Layout, meta: dict[str, Any], **event: Any) -> None:
+        header = creation_header(GROUP, RETENTION_MS, layout)
         outbox.publish(connection, topic, meta=meta | header, **event)
 
     with diverted(Diversion(publish, is_offline=True)):

@@ -18,6 +18,7 @@ from chronosdb.contrib.celery.diversion import is_offline
 from chronosdb.contrib.celery.priorities import STEPS, check_steps
 from chronosdb.contrib.celery.runtime import Waker, now_s
 from chronosdb.contrib.celery.settings import join_urls, read_settings
+from chronosdb.contrib.queue_layout import Layouts
 
 #: How long deliveries may keep the worker's event loop from its acks, timers and results.
 _TURN_S: Final = 0.005
@@ -56,6 +57,7 @@ class Transport(base.Transport):
             client.ssl,
             options.get("global_keyprefix") or "",
             replace_other_tasks=bool(options.get("replace_other_tasks")),
+            layouts=Layouts.read(options),
         )
         self._steps = check_steps(options.get("priority_steps", STEPS))
         self.creates_priorities = bool(options.get("create_priorities", True))

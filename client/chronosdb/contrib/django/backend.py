@@ -76,6 +76,7 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
                     id="chronosdb.W002",
                 )
         try:
+            self.config.key_function()
             recurring.declared(self)
         except ImproperlyConfigured as error:
             yield checks.Error(str(error), id="chronosdb.E002")
@@ -111,6 +112,9 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
             "message_id": result.id,
             "at": due,
         }
+        if key_of := self.config.key_function():
+            key = key_of(task, args, kwargs)
+            event["key"] = None if key is None else str(key) or None
         announce = partial(framework.signals.task_enqueued.send, type(self), task_result=result)
         if self.config.outbox:
             outbox.publish(connections[self.config.database], topic, **event)

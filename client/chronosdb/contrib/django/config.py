@@ -6,13 +6,17 @@ import datetime as dt
 import os
 import re
 import ssl
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, fields
 from pathlib import Path
 from typing import Any, Final, Self, get_type_hints
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import import_string
+
+from chronosdb.client import InvalidArgument
+from chronosdb.contrib.queue_layout import OPTIONS, Layouts
 
 #: The option that `recurring` reads. It is no field, because a `Config` is hashed.
 SCHEDULES: Final = "schedules"
@@ -39,14 +43,16 @@ class Config:
     max_attempts: int
     backoff: int | float
     backoff_max: int | float
+    #: The dotted path of a function of a task, its args and its kwargs, which returns its key.
+    key: str | None
+    #: The options `fair` and `partitions`.
+    layouts: Layouts
 
     @classmethod
     def of(cls, alias: str, options: Mapping[str, Any]) -> Self:
         """Check the options without connecting. Raises ImproperlyConfigured."""
-        where, names = (
-            f"TASKS[{alias!r}]['OPTIONS']",
-            [*(one.name for one in fields(cls)), SCHEDULES],
-        )
+        where = f"TASKS[{alias!r}]['OPTIONS']"
+        names = [*(one.name for one in fields(cls) if one.name != "layouts"), *OPTIONS, SCHEDULES]
         if unknown := [name for name in options if name not in names]:
             raise ImproperlyConfigured(
                 f"{where} has the unknown option {unknown[0]!r}; use {', '.join(names)}"
@@ -64,8 +70,10 @@ class Config:
             "max_attempts": 1,
             "backoff": 10.0,
             "backoff_max": 3600.0,
+            "key": None,
+            "layouts": _layouts(where, options),
         }
-        values: dict[str, Any] = {**defaults, **options}
+        values: dict[str, Any] = defaults | {k: v for k, v in options.items() if k not in OPTIONS}
         if not isinstance(values.pop(SCHEDULES, {}), Mapping):
             raise ImproperlyConfigured(f"{where}: schedules must be a dict of entries by name")
         for name, kind in get_type_hints(cls).items():
@@ -89,6 +97,22 @@ class Config:
             )
         return config
 
+    def key_function(self) -> Callable[..., Any] | None:
+        """Import the function that `key` names. Raises ImproperlyConfigured."""
+        if self.key is None:
+            return None
+        try:
+            function: object = import_string(self.key)
+        except ImportError as error:
+            raise ImproperlyConfigured(
+                f"cannot import the option 'key' of TASKS: {error}"
+            ) from error
+        if not callable(function):
+            raise ImproperlyConfigured(
+                f"the option 'key' of TASKS must name a function, not {self.key}"
+            )
+        return function
+
     def retry_delay_s(self, failures: int, unit: float) -> float:
         """Return the wait after so many failures. `unit`, from 0 to 1, shortens it by up to a fifth."""
         return float(min(self.backoff * 2 ** (failures - 1), self.backoff_max) * (1 - unit / 5))
@@ -97,3 +121,10 @@ class Config:
     def outbox_database(self) -> str | None:
         """The alias of the SQL database that has the outbox table, if there is one."""
         return self.database if self.outbox else None
+
+
+def _layouts(where: str, options: Mapping[str, Any]) -> Layouts:
+    try:
+        return Layouts.read(options)
+    except InvalidArgument as error:
+        raise ImproperlyConfigured(f"{where}: {error}") from None

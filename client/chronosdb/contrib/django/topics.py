@@ -8,13 +8,14 @@ from collections.abc import Collection
 from contextlib import suppress
 from functools import cache
 from hashlib import sha256
-from typing import Any, Final
+from typing import Any, Final, Literal
 from urllib.parse import unquote
 
 from django.utils.crypto import get_random_string
 
 from chronosdb.client import AuthError, Conflict, NotFound, sync
 from chronosdb.contrib.django.config import Config
+from chronosdb.contrib.queue_layout import Layout
 
 GROUP: Final = "django"
 #: The ends of a queue's topic names, by the sign of the priority, highest first.
@@ -37,6 +38,9 @@ class Topics:
         self._prefix = config.prefix
         self.results = f"{config.prefix}_results"
         self._created: set[str] = set()
+        self._layouts = config.layouts
+        #: The mode that `create` has asked for and got, by topic.
+        self.modes: dict[str, Literal["fair"] | None] = {}
 
     def of(self, queue: str, priority: int) -> str:
         """Return the topic of a task. An odd character becomes a dot and two hex digits a byte."""
@@ -52,19 +56,21 @@ class Topics:
     def queues(self) -> set[str]:
         """Return the queues that have topics."""
         names = (topic.name for topic in self.db.topics() if self._is_queue(topic.name))
-        found = (_QUEUE.fullmatch(name, len(self._prefix) + 1) for name in names)
-        return {unquote(one[1].replace(".", "%")) for one in found if one}
+        return set(filter(None, map(self._queue_of, names)))
 
     def create(self, topic: str) -> None:
         """Create a topic of this back end, unless this process has done so. Ignore any other."""
         if topic in self._created or not (topic == self.results or self._is_queue(topic)):
             return
+        layout = Layout() if topic == self.results else self._layouts.of(self._queue_of(topic))
         # An operator may have created it with other settings, and kept that right to themselves.
         with suppress(Conflict, AuthError):
-            self.db.create_topic(topic, retention_ms=_KEPT_MS, dedup_window_ms=_KEPT_MS)
+            self.db.create_topic(
+                topic, layout.partitions, retention_ms=_KEPT_MS, dedup_window_ms=_KEPT_MS
+            )
         if topic != self.results:
             with suppress(AuthError):  # Without a group, retention would not wait for a worker.
-                self.db.create_group(topic, GROUP)
+                self.modes[topic] = layout.create_group(self.db, topic, GROUP)
         self._created.add(topic)
 
     def publish(self, topic: str, **event: Any) -> None:
@@ -87,6 +93,10 @@ class Topics:
             if saved := self.db.get(self.results, result_id):
                 return saved.payload
         return None
+
+    def _queue_of(self, topic: str) -> str:
+        parts = _QUEUE.fullmatch(topic, len(self._prefix) + 1)
+        return unquote(parts[1].replace(".", "%")) if parts else ""
 
     def _is_queue(self, topic: str) -> bool:
         return topic.startswith(f"{self._prefix}.")

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
-from chronosdb.client import InvalidArgument, prepare_event
+from chronosdb.client import InvalidArgument, check_reuse, prepare_event
 from chronosdb.contrib.outbox.sql import adapt
 from chronosdb.contrib.outbox.table import Table, Verb
 
@@ -20,6 +20,8 @@ def publish(
     payload: bytes | str | None = None,
     *,
     replace: bool = False,
+    max_wait: object = None,
+    if_pending: Literal["keep"] | None = None,
     **options: Any,
 ) -> str:
     """Publish an event if the connection's transaction commits, and return its message id.
@@ -30,15 +32,21 @@ def publish(
         topic: The topic. If it does not exist when the row is relayed, the row is parked.
         payload: The event's body.
         replace: As for `Client.publish`.
+        max_wait: As for `Client.publish`. It counts from when the row is relayed.
+        if_pending: As for `Client.publish`.
         **options: `json`, `message_id`, `key`, `meta`, `at`, `after`, `expires_at` and
             `expires_after`, as for `Client.publish`. A delay counts from this call.
 
     Raises:
         TypeError, InvalidArgument: an argument is invalid. The transaction is unharmed.
     """
-    if replace and options.get("message_id") is None:
-        raise InvalidArgument("replace=True needs the message_id of the event to replace")
-    return _insert(connection, "replace" if replace else "publish", topic, payload, **options)
+    reuse = check_reuse(replace, max_wait, if_pending)
+    if reuse and options.get("message_id") is None:
+        raise reuse.missing_id()
+    verb: Verb = "replace" if replace else if_pending or "publish"
+    if reuse and reuse.max_wait_ms:
+        verb += f" {reuse.max_wait_ms}ms"
+    return _insert(connection, verb, topic, payload, **options)
 
 
 def cancel(connection: object, topic: str, message_id: object, *, key: object = None) -> None:

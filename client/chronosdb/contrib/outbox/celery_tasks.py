@@ -49,7 +49,7 @@ class CeleryTasks:
         if not (is_task and (headers := task_headers(event.payload))):
             return False
         task = None if event.meta.get(REPLACES_ANY) else str(headers["task"])
-        identity = Identity(headers["id"], task)
+        identity = Identity(headers["id"], task, event.key)
         name = str(event.message_id)
         if is_schedule(headers):
             rivals = identity.rivals(self._bands.beside(topic), self._waiting)
@@ -58,7 +58,7 @@ class CeleryTasks:
             elif name == identity.first_id and self._find(topic, name):
                 name = identity.second_id
             for place in sorted(rivals.keys() - {(topic, name)}):
-                tx.cancel(*place)
+                tx.cancel(*place, key=event.key)
             replace = name == identity.second_id or (topic, name) in rivals
         else:
             if name == identity.first_id and self._find(topic, name):
@@ -66,13 +66,14 @@ class CeleryTasks:
             replace = False
         tx.publish_many(topic, [changed(without_header(event), message_id=name)], replace=replace)
         outline = {key: headers.get(key) for key in ("task", "id", "eta", "retries")}
-        self._open[topic, name] = Event(payload=json.dumps({"headers": outline}).encode())
+        payload = json.dumps({"headers": outline}).encode()
+        self._open[topic, name] = Event(payload=payload, key=event.key)
         return True
 
-    def _find(self, topic: str, name: str) -> Event | StoredEvent | None:
+    def _find(self, topic: str, name: str, key: bytes | None = None) -> Event | StoredEvent | None:
         place = topic, name
-        return self._open.get(place) or look_up(self._db, *place) or self._recent.get(place)
+        return self._open.get(place) or look_up(self._db, *place, key) or self._recent.get(place)
 
-    def _waiting(self, topic: str, name: str) -> Event | StoredEvent | None:
-        found = self._find(topic, name)
+    def _waiting(self, topic: str, name: str, key: bytes | None) -> Event | StoredEvent | None:
+        found = self._find(topic, name, key)
         return None if isinstance(found, StoredEvent) and found.state != "pending" else found

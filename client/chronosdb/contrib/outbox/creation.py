@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any, Final
 
 from chronosdb.client import AuthError, Conflict, Event, InvalidArgument, NotFound
 from chronosdb.client.sync import SyncClient
+from chronosdb.contrib.queue_layout import Layout
 
 _HEADER: Final = "chronosdb.outbox.create"
+_VALUE: Final = re.compile(r"(\S*) (\d{1,19})(?: ([01]) (\d{1,4}))?")
 
 
-def creation_header(group: str, retention_ms: int) -> dict[str, str]:
-    """Return the header that asks for a topic with a shared group. The relay removes it."""
-    return {_HEADER: f"{group} {retention_ms}"}
+def creation_header(group: str, retention_ms: int, layout: Layout) -> dict[str, str]:
+    """Return the header that asks for a topic with a group. The relay removes it."""
+    # An older relay parks a row whose header has a layout.
+    extra = "" if layout == Layout() else f" {layout.fair:d} {layout.partitions}"
+    return {_HEADER: f"{group} {retention_ms}{extra}"}
 
 
 def asks_for_group(event: Event, group: str) -> bool:
@@ -25,14 +30,17 @@ def create_topic(db: SyncClient, topic: str, event: Event) -> bool:
     """Create a topic if its event asks for that, and tell whether it does."""
     if (text := event.meta.get(_HEADER)) is None:
         return False
-    group, _, retention = str(text).partition(" ")
-    if not retention.isdecimal():
+    if (parts := _VALUE.fullmatch(str(text))) is None:
         raise InvalidArgument(f"the row is malformed: its header {_HEADER} is {text!r:.80}")
+    group, retention, fair, partitions = parts.groups()
+    layout = Layout(fair == "1", int(partitions or 1))
     # An operator may have created it with other settings, and kept that right to themselves.
     with suppress(Conflict, AuthError):
-        db.create_topic(topic, retention_ms=int(retention), dedup_window_ms=int(retention))
+        db.create_topic(
+            topic, layout.partitions, retention_ms=int(retention), dedup_window_ms=int(retention)
+        )
     with suppress(AuthError, NotFound):  # Without a group, retention would not wait for a worker.
-        db.create_group(topic, group)
+        layout.create_group(db, topic, group)
     return True
 
 

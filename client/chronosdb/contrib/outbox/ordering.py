@@ -43,7 +43,7 @@ def order(rows: Sequence[Row], parked: Sequence[Earlier]) -> Order:
 
 def _supersedes(row: Row, earlier: Earlier) -> bool:
     """Tell whether a row settles everything that an earlier one for its event would."""
-    return row.verb in {"cancel", "replace", earlier.verb}
+    return row.verb.partition(" ")[0] in {"cancel", "replace", earlier.verb}
 
 
 def _concerns(row: Row, earlier: Earlier) -> bool:

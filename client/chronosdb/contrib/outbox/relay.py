@@ -17,6 +17,7 @@ from typing import Final
 from chronosdb.client import (
     AuthError,
     ChronosError,
+    Conflict,
     Event,
     InvalidArgument,
     NotFound,
@@ -198,6 +199,10 @@ def _add(tx: Transaction, row: Row, event: Event) -> None:
     match row.verb:
         case "publish" | "replace":
             tx.publish_many(row.topic, [event], replace=row.verb == "replace")
+        case "keep":
+            tx.publish_many(row.topic, [event], if_pending="keep")
+        case verb if verb.startswith("replace "):
+            tx.publish_many(row.topic, [event], replace=True, max_wait=verb.partition(" ")[2])
         case "cancel":
             tx.cancel(row.topic, row.message_id, key=event.key)
         case "reschedule":
@@ -215,4 +220,6 @@ def _is_refusal(error: ChronosError) -> bool:
     """Return whether a batch failed because of a row in it. A rejected token is no row's fault."""
     if isinstance(error, AuthError):
         return "needs" in error.details
+    if isinstance(error, Conflict):
+        return "needs feature level 4" in error.message
     return isinstance(error, (NotFound, InvalidArgument))

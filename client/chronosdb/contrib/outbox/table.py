@@ -8,14 +8,15 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress
-from typing import Any, Final, Literal, NamedTuple, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
 
 import msgspec
 
 from chronosdb.client import Event, InvalidArgument, Seams
 from chronosdb.contrib.outbox.sql import Sql
 
-Verb: TypeAlias = Literal["publish", "replace", "cancel", "reschedule"]
+#: "publish", "replace", "keep", "cancel", "reschedule", or "replace" with a `max_wait`: "replace 50ms".
+Verb: TypeAlias = str
 
 _TYPES: Final = {
     "postgresql": {

@@ -108,7 +108,11 @@ class Command(BaseCommand):
             for band in BANDS:
                 for queue in queues:
                     topics.create(topic := topics.of(queue, band))
-                    worker.handler(topic, group=GROUP, priority=band, **limits)(runner.run_task)
+                    mode = topics.modes.get(topic)
+                    register = worker.handler(
+                        topic, group=GROUP, mode=mode, priority=band, **limits
+                    )
+                    register(runner.run_task)
             relays = backend.config.outbox and not options["no_relay"]
             with schedules.running(), _relaying(backend) if relays else nullcontext():
                 anyio.run(_run, worker, backend)

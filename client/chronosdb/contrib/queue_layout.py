@@ -1,0 +1,69 @@
+"""The options `fair` and `partitions`, with which Celery and Django create the topics of a queue."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Final, Literal, NamedTuple, Self
+
+from chronosdb.client import Conflict, InvalidArgument
+from chronosdb.client.sync import SyncClient
+
+log: Final = logging.getLogger("chronosdb.queues")
+
+OPTIONS: Final = ("fair", "partitions")
+_PARTITIONS_MAX: Final = 1024
+
+
+class Layout(NamedTuple):
+    """How a queue's topics are created. Existing ones stay as they are."""
+
+    fair: bool = False
+    partitions: int = 1
+
+    def create_group(self, db: SyncClient, topic: str, group: str) -> Literal["fair"] | None:
+        """Create a group unless it exists. Return the mode if it was asked for, and the group has it."""
+        if self.fair:
+            try:
+                db.create_group(topic, group, mode="fair")
+            except Conflict as error:
+                log.warning("the option 'fair' has no effect on topic %r: %s", topic, error.message)
+            else:
+                return "fair"
+        db.create_group(topic, group)
+        return None
+
+
+@dataclass(frozen=True, slots=True)
+class Layouts:
+    """The layout of every queue."""
+
+    #: Each option's name, its queue or None for all queues, and its value.
+    _given: tuple[tuple[str, str | None, Any], ...] = ()
+
+    @classmethod
+    def read(cls, options: Mapping[str, Any]) -> Self:
+        """Read the options, each of which is a value or a dict by queue. Raises InvalidArgument."""
+        given = []
+        for name in OPTIONS:
+            option = options.get(name, {})
+            for queue, value in option.items() if isinstance(option, Mapping) else [(None, option)]:
+                _check(name, value)
+                given.append((name, queue, value))
+        return cls(tuple(given))
+
+    def of(self, queue: str) -> Layout:
+        """Return a queue's layout."""
+        return Layout(**{name: value for name, own, value in self._given if own in {None, queue}})
+
+
+def _check(name: str, value: object) -> None:
+    if name == "fair" and not isinstance(value, bool):
+        raise InvalidArgument(
+            f"fair must be True, False or a dict of those by queue, not {value!r:.40}"
+        )
+    if name == "partitions" and not (type(value) is int and 1 <= value <= _PARTITIONS_MAX):
+        raise InvalidArgument(
+            f"partitions must be 1 to {_PARTITIONS_MAX} or a dict of those by queue, not {value!r:.40}"
+        )
