@@ -239,3 +239,10 @@ def test_a_running_event_counts_for_a_new_limit_and_a_new_leader(consumer):
     restart = step("restart", how="crash", partition=0, resume=True)
     before = [group("fair", consumer), publish(1), publish(2), RECEIVE]
     check(*before, limit, RECEIVE, restart, RECEIVE, AUDIT, nack(), RECEIVE, RECEIVE)
+
+
+def test_raising_a_limit_keeps_the_order_of_a_key():
+    one, two = (
+        step("limit_keys", via="native", group="g", concurrency=n, rated=n > 1) for n in (1, 2)
+    )
+    check(group("fair"), one, RECEIVE, publish(1), publish(2), two)

@@ -26,6 +26,11 @@ class KeyLimits(NamedTuple):
     rate: float | None = None
     concurrency: int | None = None
 
+    def is_stricter_than(self, other: KeyLimits) -> bool:
+        """Tell whether the concurrency is lower, or is the same and the rate is lower."""
+        own = self.concurrency or math.inf, self.rate or math.inf
+        return own < (other.concurrency or math.inf, other.rate or math.inf)
+
 
 class KeyLeases(LeaseTable):
     """A lease table that counts the leases of each key, and calls `on_end` as one of them ends."""

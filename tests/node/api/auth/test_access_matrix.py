@@ -26,6 +26,8 @@ PRODUCER, FIRST = Identity(1, 0), Sequenced(1, 0, 0, may_start=True)
 CALLS = {
     "publish": ("publish topic", ("t", 0, BATCH)),
     "replace": ("publish topic, change topic", ("t", 0, BATCH, bytes(16))),
+    "debounce": ("publish topic, change topic", ("t", 0, BATCH, bytes(16))),
+    "keep_pending": ("publish topic", ("t", 0, BATCH, bytes(16))),
     "get": ("read topic", ("t", 0, b"a")),
     "cancel": ("change topic", ("t", 0, b"a")),
     "reschedule": ("change topic", ("t", 0, b"a", 1)),
@@ -72,6 +74,7 @@ CALLS = {
     "unstable_offsets": ("describe group", ("t", "k")),
 }
 KEYWORDS = {
+    "debounce": {"max_wait_ms": 1},
     "end_kafka_transaction": {"commit": True},
     "produce_in_transaction": {"transactional_id": "tx"},
     "commit_offsets_in_transaction": {"transactional_id": "tx", "identity": PRODUCER},

@@ -132,8 +132,10 @@ class Group:
         if not isinstance(queue, LimitedQueue):
             queue = LimitedQueue(queue.policy, queue.cursor, self.host.wake)
             self._replace_queue(queue)
+        # Buffered events would escape stricter limits. Under others, later ones would overtake them.
+        if limits.is_stricter_than(queue.limits):
+            self.empty_buffers()
         queue.set_limits(limits)
-        self.empty_buffers()  # Buffered events would escape the limits.
 
     def _replace_queue(self, queue: LookAheadQueue) -> None:
         assert isinstance(self.reader, KeyedReader)
