@@ -215,7 +215,7 @@ def test_senders_that_saw_the_same_finished_task_do_not_replace_each_other(conne
 
         publish, replay, looks = db.publish, db.replay, [seen]
 
-        def get(self, topic, name):
+        def get(self, topic, name, **_):
             return self.looks.pop() if name == "a" and self.looks else db.get(topic, name)
 
     for client, body in [(db, b"1"), (Late(), b"2")]:
