@@ -533,6 +533,21 @@ def test_create_a_fair_group_limit_it_and_withdraw_its_event(page, site):
     act(page, "Stop retries", "Stop 1 event?", "It was withdrawn")
 
 
+def test_a_group_and_a_story_show_the_wait_for_a_keys_limit(page, site):
+    site.db.create_topic("quotas")
+    site.db.create_group("quotas", "g", mode="fair")
+    log_in(page, "group?topic=quotas&name=g")
+    submit(page, "Change", "Save", "Updated g", key_rate="0.0001")
+    site.db.publish_many("quotas", [Event(payload=b"", message_id=one, key="k") for one in "ab"])
+    with site.db.consume("quotas", group="g", mode="fair") as events:
+        events.receive(30).ack()
+    page.goto("#/event?topic=quotas&id=b")
+    page.get_by_text("It waits for its key's limit").wait_for()
+    page.goto("#/group?topic=quotas&name=g")
+    page.get_by_text("wait for their key's limit: 1").wait_for()
+    site.db.delete_topic("quotas")
+
+
 @pytest.mark.soak
 def test_a_webhooks_life_and_its_secret_shown_once(page, site, endpoint):
     site.db.create_topic("calls")
