@@ -37,7 +37,7 @@ def test_publish_passes_the_acks_option(broker, chronos, tmp_path: Path) -> None
     chronos("publish orders --file", events, "--acks", "leader")
     assert broker.options["acks"] == "leader"
     chronos("publish orders x")
-    assert broker.options["acks"] is None
+    assert broker.options.get("acks") is None
 
 
 def test_topic_create_passes_settings(chronos) -> None:

@@ -215,12 +215,8 @@ def publish(
 ) -> None:
     """Publish one event or a file of events."""
     check_reuse(replace, max_wait, if_pending)
-    how: dict[str, Any] = {
-        "acks": acks,
-        "replace": replace,
-        "max_wait": max_wait,
-        "if_pending": if_pending,
-    }
+    given = {"acks": acks, "replace": replace, "max_wait": max_wait, "if_pending": if_pending}
+    how: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     if source is None:
         if names := _given(_FILE_OPTIONS):
             raise click.UsageError(f"{names} can be used only with --file.")
@@ -285,7 +281,7 @@ def _publish_one(
     meta: tuple[tuple[str, str], ...],
     **how: Any,
 ) -> None:
-    if how["if_pending"] and message_id is None:
+    if "if_pending" in how and message_id is None:
         raise click.UsageError("--if-pending needs the --id of the event to keep.")
     if how["replace"] and message_id is None:
         raise click.UsageError("--replace needs the --id of the event to replace.")
@@ -310,7 +306,7 @@ def _publish_one(
         [result] = await db.publish_many(topic, [event], **how)
         return result, now_ms if event.schedule_ts is None else event.schedule_ts
 
-    _show(app, *app.run(send), max_wait=how["max_wait"])
+    _show(app, *app.run(send), max_wait=how.get("max_wait"))
 
 
 def _show(app: App, result: PublishResult, due_ms: int, max_wait: str | None) -> None:

@@ -50,7 +50,7 @@ def publish_file(
         max_delay_ms = (await db.topic(topic)).settings.get("max_delay_ms", 0)
         publish = partial(db.publish_many, topic, **options)
         on_skipped = app.output.note if skip else None
-        replaces = bool(options["replace"] or options["if_pending"])
+        replaces = options["replace"] or "if_pending" in options
         importer = Importer(publish, on_skipped, import_id, replaces=replaces)
         try:
             if file.size is not None:
