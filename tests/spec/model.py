@@ -389,9 +389,10 @@ class Model:
             self._cancel(event)
             event.in_bulk = True
         for event in self.events if reach != "pending" else ():
-            if event.state != "fired" or event.withdrawn or not _within(event, key, end):
+            if event.state != "fired" or event.erased or not _within(event, key, end):
                 continue
-            if event.erased:
+            if event.withdrawn:
+                most += event.withdrawn_late  # Its groups may have ended it as expired instead.
                 continue
             is_unsure = self.is_expired(event) or event.removable
             if self._takers(event, reach) or not self.groups:

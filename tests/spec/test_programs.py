@@ -246,3 +246,8 @@ def test_raising_a_limit_keeps_the_order_of_a_key():
         step("limit_keys", via="native", group="g", concurrency=n, rated=n > 1) for n in (1, 2)
     )
     check(group("fair"), one, RECEIVE, publish(1), publish(2), two)
+
+
+def test_expired_events_take_no_room_in_the_line_of_a_limited_key():
+    limit = step("limit_keys", via="native", group="g", concurrency=None, rated=True)
+    run(Program(Settings(), [group("fair", "http"), limit, step("flood", group="g")], small=True))

@@ -102,15 +102,15 @@ class KeyLines:
             self._wanted = min(self._refills) if self._reads % 2 else next(iter(self._refills))
         return self._wanted
 
-    def refill(self, start: int, keys: Sequence[bytes], end: int) -> list[bytes]:
-        """List events of the tails, and return the keys whose lines have changed.
+    def refill(self, start: int, keys: Sequence[bytes], end: int, taken: RunSet) -> list[bytes]:
+        """List events of the tails that are not `taken`; return the keys whose lines have changed.
 
         No event waits between `wanted` and `start`, and no tail reaches beyond `end`.
         """
         assert self._wanted is not None
         refilling = self._refills.pop(self._wanted)
         self._wanted = None
-        changed = self._list(start, keys, refilling)
+        changed = self._list(start, keys, refilling, taken)
         if (stop := start + len(keys)) >= end:
             for key in sorted(refilling):
                 line = self._lines[key]
@@ -123,7 +123,9 @@ class KeyLines:
             self._refills[stop] = more
         return changed
 
-    def _list(self, start: int, keys: Sequence[bytes], refilling: set[bytes]) -> list[bytes]:
+    def _list(
+        self, start: int, keys: Sequence[bytes], refilling: set[bytes], taken: RunSet
+    ) -> list[bytes]:
         """Extend the `refilling` lines. Those that are done leave, and others join at their tails."""
         changed: dict[bytes, None] = {}
         size = self._size()
@@ -135,8 +137,9 @@ class KeyLines:
                 continue
             has_room = len(line.positions) < size
             if has_room:
-                line.positions.append(position)
                 changed[key] = None
+                if position not in taken:
+                    line.positions.append(position)
             line.start = position + has_room
             line.is_refilling = has_room and line.start < line.stop
             if line.is_refilling:

@@ -18,6 +18,7 @@ from chronosdb.sched.key_limits import KeyLeases, KeyLimits, Pacer
 from chronosdb.sched.key_lines import KeyLines
 from chronosdb.sched.lease import Lease, Stage
 from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened, within
+from chronosdb.sched.runs import RunSet
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Sequence
@@ -98,7 +99,8 @@ class LimitedQueue(LookAheadQueue):
                 for position in range(*run):
                     self._identify(position, short[position - start])
         else:
-            for key in self._lines.refill(start, short, self._scanned):
+            taken = RunSet() if self.withheld else self._ahead  # Withheld events must be listed.
+            for key in self._lines.refill(start, short, self._scanned, taken):
                 self._offer(key)
 
     def take(
