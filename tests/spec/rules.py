@@ -428,7 +428,9 @@ class Rules:
         finally:
             sys.setprofile(None)
         expect("delivery", got or None, None)
-        expect("cost of expired events", calls["call"], range(FLOOD * CALLS_PER_EVENT))
+        # A small world lists one event of a limited key, and reads the flood again for the next few.
+        passes = 2 if own.key_rate or own.key_concurrency else 1
+        expect("cost of expired events", calls["call"], range(passes * FLOOD * CALLS_PER_EVENT))
 
     async def _close(self, group):
         """Have a native consumer leave, which releases the events that it holds."""
