@@ -39,6 +39,7 @@ WEIGHTS = {
     "pause_group": 1.5,
     "limit_group": 1,
     "limit_keys": 1.5,
+    "crowd": 2,
     "retry_now": 2,
     "handle_letter": 5,
     "work": 4,
@@ -58,6 +59,9 @@ ALWAYS = ("publish", "receive", "nack", "advance", "audit", "create_group")
 MAX_WAITS = (0.6, 1.8, 1.8, 2.4)
 #: Longer than the dedup window of a topic with retention.
 LONG_WAIT = 3.9
+#: Mutants rely on the programs of the seeds up to this one, which therefore leave out these steps.
+FIXED_SEEDS = 100
+LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd")
 _CALLS = ("native", "blocking", "http")
 
 
@@ -94,14 +98,16 @@ THEMES = (
     Theme("repeat transact release receive", group={"consumer": "native"}, via="transaction"),
     Theme("cancel cancel_where replace reschedule restore", later=0.8),
     Theme("debounce replace keep advance reschedule", later=0.9),
-    Theme("limit_keys publish receive", {"max_attempts": 12}, {"mode": "fair"}, later=0.1),
+    Theme("limit_keys crowd receive", {"max_attempts": 12}, {"mode": "fair"}, later=0.1),
 )
 
 
 class Generator:
     def __init__(self, seed, nodes):
         self._random = random = Random(seed)
-        self._theme = theme = THEMES[seed % len(THEMES)]
+        self._left_out = set(LATER_STEPS if seed <= FIXED_SEEDS else ())
+        themes = [one for one in THEMES if self._left_out.isdisjoint(one.steps.split())]
+        self._theme = theme = themes[seed % len(themes)]
         cleanup = random.choice(("keep", "keep", "keep", "delete", "compact"))
         settings = Settings(random.choice((1, 1, 2, 3)), random.choice((1, 2, 12)), cleanup)
         self.settings = replace(settings, **theme.settings)
@@ -109,6 +115,7 @@ class Generator:
         self._weights = {
             name: weight * (4 if name in theme.steps.split() else random.choice((1, 1, 2)))
             for name, weight in WEIGHTS.items()
+            if name not in self._left_out
             if name in (*ALWAYS, *theme.steps.split()) or random.random() < 0.5
         }
         if "restore" in theme.steps or seed % 3 == 0:
@@ -143,6 +150,9 @@ class Generator:
             self._holding = [group for group, _ in rules.held]
             names = [name for name in self._weights if self._applies(name)]
             [name] = self._random.choices(names, [self._weights[name] for name in names])
+            if name == "crowd":
+                yield from self._crowd()
+                continue
             arguments = getattr(self, f"_{name}")()
             yield (
                 "publish" if name in {"replace", "debounce", "keep", "repeat"} else name,
@@ -164,6 +174,7 @@ class Generator:
             "create_group": len(model.groups) < len(GROUPS),
             "handle_letter": model.listed_letters(),
             "await_erasure": model.erased_texts,
+            "crowd": any(one.key_rate or one.key_concurrency for one in model.groups.values()),
             "repeat": self._published,
             "restore": any(one.state == "cancelled" for one in model.events),
             "flood": "flood" in self._theme.steps,
@@ -318,6 +329,15 @@ class Generator:
         limits = {"concurrency": self._pick(None, 1, 1, 2), "rated": self._random.random() < 0.4}
         return {"via": self._via(), "group": self._group(), **limits}
 
+    def _crowd(self):
+        """Yield the steps in which one key's events ask for more than its limits allow."""
+        key = self._pick(*self._keys)
+        for _ in range(3):
+            fields = self._content() | {"key": key}
+            self._published[-1] |= fields
+            yield "publish", {"via": self._via(), **fields}
+        yield from [("receive", self._receive())] * 3
+
     def _retry_now(self):
         message_id = self._pick(None, self._target()["id"])
         return {"via": self._via(), "group": self._group(), "id": message_id}
@@ -351,13 +371,15 @@ class Generator:
         return self._ack() | how
 
     def _transact(self):
-        verb = self._pick("publish", "publish", "replace", "keep", "cancel", "reschedule")
+        verbs = "publish", "publish", "replace", "debounce", "keep", "cancel", "reschedule"
+        verb = self._pick(*(one for one in verbs if one not in self._left_out))
         if verb == "publish":
             fields = self._pick(self._content(), dict(self._pick(*self._published)))
             fields = self._content() if fields.pop("is_kafka", False) else fields
-        elif verb == "replace":
-            fields = self._successor() | {"max_wait": self._pick(None, self._pick(*MAX_WAITS))}
-        elif verb == "keep":
+        elif verb == "debounce":
+            verb = "replace"
+            fields = self._successor() | {"max_wait": self._pick(*MAX_WAITS)}
+        elif verb in {"replace", "keep"}:
             fields = self._successor()
         else:
             fields = self._target() | {"number": 0, "at": self._later()}

@@ -9,6 +9,7 @@ from chronosdb.client import Client
 from chronosdb.node.frontends.http.routes import ENDPOINTS
 from tests.spec import coverage, state_table
 from tests.spec.audit import Disagreement
+from tests.spec.generator import FIXED_SEEDS, THEMES
 from tests.spec.model import Model, Settings
 from tests.spec.programs import Program, explore, run, shrink
 from tests.spec.rules import Rules
@@ -23,8 +24,24 @@ def agrees(seed, nodes):
         raise error
 
 
-@pytest.mark.parametrize("seed", soak_after(30, range(1, 101)))
+@pytest.mark.parametrize("seed", soak_after(30, range(1, FIXED_SEEDS + 1)))
 def test_a_node_agrees_with_the_model(seed):
+    agrees(seed, 1)
+
+
+def seeds_about(step):
+    """Return twenty seeds whose theme has a step."""
+    seeds = range(FIXED_SEEDS + 1, FIXED_SEEDS + 1 + 20 * len(THEMES))
+    return [seed for seed in seeds if step in THEMES[seed % len(THEMES)].steps]
+
+
+@pytest.mark.parametrize("seed", soak_after(4, seeds_about("limit_keys")))
+def test_limits_per_key_agree_with_the_model(seed):
+    agrees(seed, 1)
+
+
+@pytest.mark.parametrize("seed", soak_after(4, seeds_about("debounce")))
+def test_bursts_agree_with_the_model(seed):
     agrees(seed, 1)
 
 
