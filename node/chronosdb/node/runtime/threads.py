@@ -12,6 +12,7 @@ import queue
 import select
 import sys
 import threading
+import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -37,6 +38,9 @@ _READ_MS: Final = 20
 _AWAITED_READ_MS: Final = 5
 #: The same for a commit.
 _COMMIT_MS: Final = 5
+#: The same for a slow commit to reach its fsync. Beside a busy event loop, the thread would wait a
+#: switch interval for the GIL before its write, and another after it.
+_HEAD_START_S: Final = 0.00005
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
 _SWITCH_INTERVAL_S: Final = 0.0005
@@ -105,6 +109,8 @@ class WorkerThreads:
         self._committer.start(call)
         if block:
             self._report(_COMMIT_MS)
+        else:
+            time.sleep(_HEAD_START_S)
 
     def _report(self, block_ms: int = 0) -> bool:
         """Report the end of the commit, if it ends within `block_ms`."""
