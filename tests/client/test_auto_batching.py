@@ -64,7 +64,7 @@ async def test_concurrent_publishes_share_a_frame(node, db) -> None:
 
 
 @on_fake_node
-async def test_publishes_during_a_request_share_the_next_frame(node, db) -> None:
+async def test_publishes_during_two_requests_share_the_next_frame(node, db) -> None:
     first: list[tuple[Peer, m.Publish]] = []
 
     def answered_later(peer: Peer, message: m.Message) -> None:
@@ -72,15 +72,15 @@ async def test_publishes_during_a_request_share_the_next_frame(node, db) -> None
         first.append((peer, message))
 
     await db.topics()
-    node.script(m.Publish, answered_later)
+    node.script(m.Publish, answered_later, answered_later)
     async with anyio.create_task_group() as tasks:
-        for message_id in ("a", "b", "c"):
+        for message_id in "abcd":
             tasks.start_soon(partial(db.publish, "orders", b"x", message_id=message_id))
             await anyio.sleep(0.001)
-        [(peer, message)] = first
-        assert frames(node) == [{b"a"}]
-        peer.send(m.Published(message.request, 0))
-    assert frames(node) == [{b"a"}, {b"b", b"c"}]
+        assert frames(node) == [{b"a"}, {b"b"}]
+        for offset, (peer, message) in enumerate(first):
+            peer.send(m.Published(message.request, offset))
+    assert frames(node) == [{b"a"}, {b"b"}, {b"c", b"d"}]
 
 
 @on_fake_node

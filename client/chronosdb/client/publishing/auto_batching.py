@@ -1,6 +1,6 @@
 """Automatic batching of concurrent `publish` calls into one request per partition.
 
-If no request is in flight, an event is sent immediately. Otherwise events are collected until the
+If few requests are in flight, an event is sent immediately. Otherwise events are collected until a
 response arrives or a short timeout passes. A slow or rejected request is retried in a background
 task. Batching matters because each request costs about as much as twenty events.
 """
@@ -35,8 +35,11 @@ from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.single import encode_single
 
-#: Roughly how long events wait behind an earlier frame, whose leader may have failed.
-_MAX_WAIT_S: Final = 0.01
+#: Roughly how long events wait behind earlier frames, whose leader may have failed. A busy node
+#: must answer sooner, because each slow frame costs a task.
+_MAX_WAIT_S: Final = 0.025
+#: Per partition. With only one, an event would often wait for two commits.
+_IN_FLIGHT_MAX: Final = 2
 
 
 class Destination(NamedTuple):
@@ -158,7 +161,7 @@ class AutoBatcher:
             queue.frame = _Frame(to, self._new_event())
         frame = queue.frame
         index = frame.add(event)
-        if frame not in self._in_flight and not (frame.open and queue.in_flight):
+        if frame not in self._in_flight and (queue.in_flight < _IN_FLIGHT_MAX or not frame.open):
             self._send(frame, queue)
         try:
             await frame.done.wait()
@@ -225,11 +228,10 @@ class AutoBatcher:
         del self._in_flight[frame]
         queue = self._queues[frame.to]
         queue.in_flight -= 1
-        if queue.in_flight:
-            return
-        if queue.frame.open:
+        is_waiting = queue.frame.open and queue.frame not in self._in_flight
+        if is_waiting and queue.in_flight < _IN_FLIGHT_MAX:
             self._send(queue.frame, queue)
-        else:
+        elif not queue.in_flight:
             del self._queues[frame.to]
 
     # ---- slow path ---------------------------------------------------------------------------
