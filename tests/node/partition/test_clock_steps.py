@@ -42,7 +42,7 @@ async def test_a_step_back_fires_nothing_twice(node, client):
     assert await client.drain(2 * HOUR_MS) == []
 
 
-@pytest.mark.parametrize("names", ["a", "ab"], ids=["alone", "in a batch"])
+@pytest.mark.parametrize("names", ["a", "ab", "abcdefghi"], ids=["alone", "few", "many"])
 async def test_a_delivery_after_a_step_back_does_not_look_early(node, client, names):
     for name in names:
         await client.publish(event(name, START_MS + 1000))
