@@ -26,5 +26,9 @@ def test_each_difference_names_what_it_affects(release):
 
 
 def test_each_extra_of_the_product_has_a_lower_bound_and_tests():
-    assert pyproject()["project"]["optional-dependencies"].keys() - TESTS == {"bench", "peers"}
+    assert pyproject()["project"]["optional-dependencies"].keys() - TESTS == {
+        "bench",
+        "leveldb",
+        "peers",
+    }
     assert all(list(lowest(name)) for name in TESTS)
