@@ -3,6 +3,7 @@
 from contextlib import asynccontextmanager, suppress
 from random import Random
 
+import numpy as np
 import pytest
 import trio
 
@@ -471,3 +472,13 @@ async def test_an_erasure_during_the_removal_of_another_is_removed_too(autojump_
         go_on.set()
         await finished(db)
         assert holders(node) == []
+
+
+async def test_an_erased_event_in_the_cache_is_hidden(autojump_clock):
+    async with filled(autojump_clock, erasure_delay_ms=DAY_MS) as (node, db):
+        events = node.node.mode.partition_manager.open_partitions()[0].events
+        cached = events.cached.slices([0])
+        assert CANARY in bytes(cached[0].stored.batch.blob)
+        await db.erase("t", key="gone")
+        [shown] = events.shown(np.array([0]), cached)
+        assert CANARY not in bytes(shown.stored.batch.blob)

@@ -8,6 +8,7 @@ import trio
 from chronosdb.node.backup.recover import Condition
 from chronosdb.node.integrity.standalone import JournalDamaged
 from chronosdb.node.partition.partition_id import PartitionId
+from chronosdb.node.partition.views.state import saved_meta
 from chronosdb.node.partition.writing import commit_loop
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import DataDir, Log, LogFailed, LogOptions
@@ -305,3 +306,12 @@ async def test_writes_that_bypass_the_journal_are_synced_before_they_count(clock
         await client.next_event()
         assert not journaled(node)
         assert len(read_log(node.disk.copy()).fired) == 1
+
+
+async def test_a_checkpoint_does_not_vouch_for_records_that_only_the_journal_holds(clock):
+    async with topic_broker(clock, checkpoint_interval_ms=100) as (node, client):
+        await fill(client)
+        await node.wait(1000)
+        history = node.node.mode.partition_manager.open_partitions()[0].history()
+        meta = saved_meta(history.state._store)
+        assert meta.durable_lsn == history.log.flushed_lsn < meta.applied_lsn
