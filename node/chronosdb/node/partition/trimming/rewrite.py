@@ -1,4 +1,4 @@
-"""Write requests that copy still-needed events and consumer group state out of old segments.
+"""Proposals that copy still-needed events and consumer group state out of old segments.
 
 These requests are never batched with other writes. Each copy therefore reflects all earlier records
 in the log.

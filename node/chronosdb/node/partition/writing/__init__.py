@@ -1,1 +1,1 @@
-"""The write path: callers submit write requests (proposals), and one task commits them."""
+"""The write path: callers submit proposals, and the commit loop commits them in turns."""

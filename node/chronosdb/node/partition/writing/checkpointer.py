@@ -1,6 +1,6 @@
 """The checkpointer: saves the state derived from a partition's log, in a worker thread.
 
-The snapshot is taken between two group commits, and publishing continues while it is written. A
+The snapshot is taken between two write groups, and publishing continues while it is written. A
 lost checkpoint loses no data: the next start replays the log's tail.
 
 Ids and timers stay in memory until they are saved. When checkpoints fall too far behind

@@ -1,4 +1,4 @@
-"""Merging the small publishes of one group commit into a single log record.
+"""Merging the small publishes of one write group into a single log record.
 
 Otherwise, concurrent single-event publishes would each cost a record header, a checksum, a cache
 entry and a separate copy operation in every delivery.

@@ -1,4 +1,4 @@
-"""The write request that stores a Kafka group's committed offset."""
+"""The proposal that stores a Kafka group's committed offset."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from chronosdb.wal import Draft
 
 
 def commit_offset(group: str, position: int, metadata: str, outcome: Outcome) -> WriteProposal:
-    """Build a write request that moves a cursor in either direction, or deletes it if negative."""
+    """Build a proposal that moves a cursor in either direction, or deletes it if negative."""
     draft = partial(stage_offset, offset=records.Group(group, position, metadata))
     return WriteProposal(draft, outcome, 128 + len(group) + len(metadata.encode()))
 

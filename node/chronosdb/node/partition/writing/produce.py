@@ -1,4 +1,4 @@
-"""The write request behind Kafka's Produce.
+"""The proposal behind Kafka's Produce.
 
 An idempotent producer numbers its records. Two receipts are logged with each of its batches, so its
 state survives restarts and failovers: one recognizes a retry, and one holds the next number.

@@ -1,6 +1,6 @@
-"""Write requests that commit a transaction, or apply effects relayed from another partition.
+"""Proposals that commit a transaction, or apply effects relayed from another partition.
 
-Each writes one record, because any prefix of a group commit can survive a crash (guarantee I20).
+Each writes one record, because any prefix of a write group can survive a crash (guarantee I20).
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class Inputs:
     runs: Sequence[Run]
     #: Tells whether the consumer still holds all their leases.
     are_leased: Callable[[], bool]
-    #: Ends the leases. Called before the next group commit is prepared.
+    #: Ends the leases. Called before the next write group is prepared.
     settled: Callable[[], None]
 
 
@@ -72,7 +72,7 @@ class CommitResult(NamedTuple):
 
 
 class _EffectsProposal(Generic[T]):
-    """The base of write requests that apply effects to the partition `here`."""
+    """The base of proposals that apply effects to the partition `here`."""
 
     sheddable = True
     exclusive = False
@@ -228,7 +228,7 @@ class ReceiveProposal(_EffectsProposal[Serial]):
 
 
 def _may_acknowledge(staging: Staging, inputs: Inputs) -> bool:
-    """Tell whether the inputs are leased, and untouched by the rest of this group commit."""
+    """Tell whether the inputs are leased, and untouched by the rest of this write group."""
     taken = staging.acknowledged.get(inputs.group)
     if taken is not None and any(taken.overlaps(*run) for run in inputs.runs):
         return False
