@@ -6,6 +6,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from chronosdb.node.controller.lifecycle import HeartbeatSender
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
 from tests.node.groups.test_cluster_dead_letters import letters
@@ -188,3 +189,17 @@ async def test_members_follow_a_leadership_transfer_without_redelivery(nodes) ->
     await publish(nodes, 0, event("f"))
     assert names(await mine.drain(1000)) == ["f"]
     assert await others.drain(0) == []
+
+
+async def test_a_group_that_opens_while_its_leader_has_no_lease_is_served(nodes, monkeypatch):
+    successor = (await nodes.topic(partitions=1)).replicas[0][1]
+    client = await nodes[successor].connect()
+    await client.subscribe(mode="shared")
+    with monkeypatch.context() as patch:
+        patch.setattr(HeartbeatSender, "held", property(lambda self: self._me != successor))
+        async with nodes.library() as db:
+            await db.cluster.transfer(successor, topic="t", partition=0)
+        await until(lambda: nodes.any.view.topics["t"].leaders == (successor,))
+        await trio.sleep(1)
+    await client.publish(event("a"))
+    assert (await client.next_event()).message_id == "a"

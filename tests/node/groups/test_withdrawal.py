@@ -208,3 +208,15 @@ async def test_a_due_retry_is_not_stopped_while_its_lease_may_have_been_lost(nod
     assert (await db.cancel("t", "a", retries=True)).outcome == "partly_cancelled"
     with pytest.raises(Overloaded, match="before a restart"):
         await db.cancel("t", "b", retries=True)
+
+
+async def test_a_withdrawal_reaches_what_an_isolated_former_leader_had_sent(nodes):
+    info = await nodes.topic(partitions=6, ack_timeout_ms=2000)
+    async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:
+        sent = await db.publish("t", b"", message_id="e", key="k")
+        await trio.sleep(1)
+        nodes.hosts.isolate(info.leaders[sent.partition], [*nodes.nodes, "library"])
+        await trio.sleep(9)
+        assert (await db.cancel("t", "e", key="k", queued=True)).outcome == "cancelled"
+        assert await drain(events) == ""
+        nodes.hosts.heal()
