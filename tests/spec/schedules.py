@@ -65,5 +65,8 @@ class Schedules:
         response = await self._world.api().send(
             method, f"/schedules/{name}{path}", json=options or None
         )
+        if verb == "delete" and response.status_code == 503:
+            # A node does not repeat a deletion through a failover, because it may have taken effect.
+            return await self._native(verb, name, options) or name in self._model.schedules
         assert response.is_success or response.status_code == 404, response.text
         return response.is_success
