@@ -117,6 +117,8 @@ class ReplicaManager:
         self._replicas: dict[tuple[int, int], Replica] = {}
         self._senders: dict[str, Sender] = {}
         self._nursery: trio.Nursery | None = None
+        #: The same, also once it is cancelled: a leader's last write may end after that.
+        self._sender_tasks: trio.Nursery
         self._appending = trio.CapacityLimiter(_CONCURRENCY)
         self._stopping = trio.Event()
         #: Awaited before a partition is served. All committed records are applied, and no more are
@@ -163,7 +165,7 @@ class ReplicaManager:
             LogFailed: the disk failed.
         """
         async with trio.open_nursery() as nursery:
-            self._nursery = nursery
+            self._nursery = self._sender_tasks = nursery
             nursery.start_soon(self._repair_reported)
             nursery.start_soon(self._sync_watermarks)
             task_status.started()
@@ -388,11 +390,10 @@ class ReplicaManager:
     def _sender(self, node: str) -> Sender:
         """Return the sender of records to a peer node, creating it on first use."""
         if node not in self._senders:
-            assert self._nursery is not None
             self._senders[node] = Sender(
                 self._env.threads,
                 self._loop.senders,
-                self._nursery,
+                self._sender_tasks,
                 node,
                 calls=self._calls,
                 peers=self._peers,
