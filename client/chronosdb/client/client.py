@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequen
 from contextlib import asynccontextmanager
 from functools import partial
 from itertools import count
+from types import EllipsisType
 from typing import TypeVar
 
 import anyio
@@ -633,7 +634,7 @@ class Client:
         end: Time | None = None,
         overdue: Overdue | None = None,
         dry_run: bool = False,
-        cancel_id: str | None = "",
+        cancel_id: str | EllipsisType | None = ...,
     ) -> RestoreResult:
         """Make the events of one bulk cancel, or all cancelled in [since, until), pending again.
 

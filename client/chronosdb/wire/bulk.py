@@ -10,6 +10,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 from functools import partial
+from types import EllipsisType
 from typing import Any, Final, Literal, TypeAlias, get_args
 
 import msgspec
@@ -100,12 +101,12 @@ def check_cancel_id(cancel_id: object) -> str:
     return cancel_id
 
 
-def restore_request(cancel_id: str | None) -> Callable[..., m.RestoreCancelled]:
+def restore_request(cancel_id: str | EllipsisType | None) -> Callable[..., m.RestoreCancelled]:
     """Return the constructor of a restore's requests.
 
-    None, the id of a cancel that has none, is an error: it must not restore everything.
+    `...` means that no id was given. None and "" are errors: a lost id must not restore everything.
     """
-    if cancel_id == "":
+    if cancel_id is ...:
         return m.RestoreCancelled
     return partial(m.UndoCancel, cancel_id=check_cancel_id(cancel_id))
 

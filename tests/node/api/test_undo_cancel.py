@@ -101,3 +101,13 @@ async def test_retry_now_finds_the_retries_of_an_id_that_was_armed_again(clock):
             await (await anext(events)).nack("1h")
         await db.publish("t", b"", message_id="cart", after="1d", replace=True)
         assert await db.retry_now("t", "g", ids=["cart"]) == 2
+
+
+@pytest.mark.parametrize("lost_id", ["", None])
+async def test_a_lost_cancel_id_restores_nothing(clock, lost_id):
+    async with topic(clock) as (_, db):
+        await publish(db, "a")
+        await cancel_all(db)
+        with pytest.raises(InvalidArgument, match="32 hexadecimal digits"):
+            await db.restore_cancelled("t", cancel_id=lost_id)
+        assert await pending(db) == []
