@@ -100,3 +100,7 @@ class ViewsCorrupt(WalError):
 
 class ViewsUnavailable(WalError):
     """The LevelDB store is temporarily unusable and was not changed. Fix the cause and retry."""
+
+
+class LevelDbMissing(ModuleNotFoundError, WalError):
+    """No build of plyvel is installed."""

@@ -11,7 +11,7 @@ from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, final
 
-from chronosdb.wal.errors import DiskFull, ViewsCorrupt, ViewsUnavailable, WalError
+from chronosdb.wal.errors import DiskFull, LevelDbMissing, ViewsCorrupt, ViewsUnavailable
 from chronosdb.wal.kv import after_prefix
 
 try:  # The same binding under two names; the platform decides which is installed.
@@ -20,9 +20,10 @@ except ModuleNotFoundError:
     try:
         import plyvel
     except ModuleNotFoundError:
-        raise WalError(
+        raise LevelDbMissing(
             "a node needs plyvel, which has no wheel for this platform: use Python 3.14 on Linux or"
-            " macOS, or run `apt install g++ libleveldb-dev` and `pip install plyvel`"
+            " macOS, or run `apt install g++ libleveldb-dev` and `pip install plyvel`",
+            name="plyvel",
         ) from None
 
 if TYPE_CHECKING:
