@@ -28,7 +28,7 @@ def db(server):
     close_clients()
 
 
-@pytest.mark.parametrize("seed", soak_after(4, range(8)))
+@pytest.mark.parametrize("seed", soak_after(4, [*range(8), 16]))
 def test_one_rule_holds_for_direct_sends_the_outbox_and_priorities(
     server, db, name, tmp_path, seed
 ):

@@ -28,10 +28,10 @@ class CeleryTasks:
     def __init__(self, db: SyncClient) -> None:
         self._db = db
         self._bands = Bands(db)
-        #: By topic and event id, outlines of the tasks that may not have reached their topics yet:
+        #: By topic, event id and key, outlines of the tasks that may not have reached their topics yet:
         #: those of the open transaction, and of the last committed ones.
-        self._open: dict[tuple[str, str], Event] = {}
-        self._recent: dict[tuple[str, str], Event] = {}
+        self._open: dict[tuple[str, str], dict[bytes | None, Event]] = {}
+        self._recent: dict[tuple[str, str], dict[bytes | None, Event]] = {}
 
     def begin(self) -> None:
         """Start a transaction, and forget one that has failed."""
@@ -39,7 +39,8 @@ class CeleryTasks:
 
     def committed(self) -> None:
         """Record that the transaction has taken effect."""
-        self._recent |= self._open
+        for place, by_key in self._open.items():
+            self._recent.setdefault(place, {}).update(by_key)
         for place in list(islice(self._recent, max(0, len(self._recent) - _RECENT_MAX))):
             del self._recent[place]
 
@@ -55,25 +56,29 @@ class CeleryTasks:
             rivals = identity.rivals(self._bands.beside(topic), self._waiting)
             if (topic, identity.first_id) in rivals:
                 name = identity.first_id
-            elif name == identity.first_id and self._find(topic, name):
+            elif name == identity.first_id and self._is_taken(topic, name):
                 name = identity.second_id
             for place in sorted(rivals.keys() - {(topic, name)}):
                 tx.cancel(*place, key=event.key)
             replace = name == identity.second_id or (topic, name) in rivals
         else:
-            if name == identity.first_id and self._find(topic, name):
+            if name == identity.first_id and self._is_taken(topic, name):
                 name = str(event.meta["send_id"])
             replace = False
         tx.publish_many(topic, [changed(without_header(event), message_id=name)], replace=replace)
         outline = {key: headers.get(key) for key in ("task", "id", "eta", "retries")}
         payload = json.dumps({"headers": outline}).encode()
-        self._open[topic, name] = Event(payload=payload, key=event.key)
+        self._open.setdefault((topic, name), {})[event.key] = Event(payload=payload, key=event.key)
         return True
 
-    def _find(self, topic: str, name: str, key: bytes | None = None) -> Event | StoredEvent | None:
+    def _is_taken(self, topic: str, name: str) -> bool:
         place = topic, name
-        return self._open.get(place) or look_up(self._db, *place, key) or self._recent.get(place)
+        return place in self._open or place in self._recent or bool(look_up(self._db, *place))
 
     def _waiting(self, topic: str, name: str, key: bytes | None) -> Event | StoredEvent | None:
-        found = self._find(topic, name, key)
+        place = topic, name
+        found = self._open.get(place, {}).get(key) or look_up(self._db, *place, key)
+        if found is None and (recent := self._recent.get(place, {}).get(key)):
+            # If another key has the id by now, the task has arrived and ended.
+            return None if key and look_up(self._db, *place) else recent
         return None if isinstance(found, StoredEvent) and found.state != "pending" else found
