@@ -411,18 +411,23 @@ class GroupQueue:
                 failures += self._postponed(piece, now_ms + wait_ms)
         return failures
 
-    def expire(self, now_ms: int, unit: float) -> list[Failure]:
+    def expire(
+        self, now_ms: int, unit: float, is_lost: Callable[[int], bool] | None = None
+    ) -> list[Failure]:
         """End the leases whose ack deadline has passed, and return the failed deliveries.
 
         A started event has failed. Other leases expire only if their consumer hangs, which is
         treated as a crash. A consumer that no longer has the partition could not extend its leases,
-        so its events are queued for redelivery without counting a failure.
+        so its events are queued for redelivery without counting a failure, unless it `is_lost`: its
+        connection broke, and it has not come back.
         """
         if self._departures:
             return self._depart(next(iter(self._departures)), now_ms, unit)[1]
         failures: list[Failure] = []
         for piece in self._leases.expired(now_ms, EXPIRE_STEP):
-            if self.present is not None and piece[2].member not in self.present:
+            if is_lost is not None and is_lost(piece[2].member):
+                failures += self._crashed(piece, now_ms, unit)
+            elif self.present is not None and piece[2].member not in self.present:
                 self._take_back(piece, now_ms)
             elif piece[2].stage is Stage.STARTED:
                 self.suspects.clear(*piece[:2])

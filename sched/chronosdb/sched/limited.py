@@ -164,10 +164,12 @@ class LimitedQueue(LookAheadQueue):
             self._wake()
         return turn is not None and turn[1] < end
 
-    def expire(self, now_ms: int, unit: float) -> list[Failure]:
+    def expire(
+        self, now_ms: int, unit: float, is_lost: Callable[[int], bool] | None = None
+    ) -> list[Failure]:
         """End the leases whose ack deadline has passed, and the waits for a rate that are over."""
         self._end_sleeps(now_ms)
-        return super().expire(now_ms, unit)
+        return super().expire(now_ms, unit, is_lost)
 
     def next_event_ms(self) -> int | None:
         """Return when a lease expires, a retry becomes due, or a held key's rate frees it."""

@@ -70,6 +70,13 @@ async def test_events_that_kill_workers_are_dead_lettered_alone(
         assert await outcome(db) == (0, ["3", "5"])
 
 
+async def test_a_crash_counts_if_the_lease_ends_before_the_wait_for_a_reconnect(autojump_clock):
+    async with queue(autojump_clock, 5, max_attempts=1, ack_timeout_ms=300) as (node, db):
+        died = [await crashes(node, {"3"}) for _ in range(5)]
+        assert not died[-1]
+        assert await outcome(db) == (0, ["3"])
+
+
 async def test_isolation_spans_the_nodes_of_a_cluster(autojump_clock):
     async with cluster(autojump_clock) as nodes, nodes.library() as db:
         await nodes.topic(max_attempts=1)

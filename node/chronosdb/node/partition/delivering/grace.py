@@ -152,6 +152,13 @@ class Grace:
         """Tell whether a member only has to wait for its record or its report."""
         return member.id in self._members and member.entry in self._roster.entries
 
+    def is_lost(self, member_id: int) -> bool:
+        """Tell whether a cooperative member keeps its leases only in case it reconnects."""
+        member = self._members.get(member_id)
+        if member is None or (absence := self._absent.get(member.entry)) is None:
+            return False
+        return member.cooperative and member in absence.connections
+
     def greet(self, members: Iterable[Member]) -> None:
         """Ask those that are expected among some members of this node for their leases."""
         for member in members if self._awaited or self._absent else ():

@@ -430,7 +430,11 @@ class Group:
 
     def expire(self, now_ms: int) -> None:
         """End the leases whose ack deadline has passed."""
-        self._failed(self.queue.expire(now_ms, self.host.unit()), Cause("ack timeout"), ignore)
+        self._failed(
+            self.queue.expire(now_ms, self.host.unit(), self.grace.is_lost),
+            Cause("ack timeout"),
+            ignore,
+        )
 
     def log_retries(self, rows: Sequence[RetryRow] | RetryRows, outcome: Outcome) -> None:
         """Write RETRY records, and call `outcome` after the last."""
