@@ -195,9 +195,11 @@ class Member(Actor):
             self._left_alone = 0
             async for batch in events.batches(int(self.one_of(1, 4, 500))):
                 await self._die_of_poison(batch)
+                if is_job := self._jobs.random() < self.world.swarm.long_jobs:
+                    batch.begin_job()  # First, because the pause may outlast an unrenewed lease.
                 if self.world.swarm.controls and await self.pause(0.1):
                     await self._prove_leases(batch)
-                if self._jobs.random() < self.world.swarm.long_jobs:
+                if is_job:
                     await self._run_job(batch)
                 else:
                     await self._handle(batch)
@@ -222,7 +224,6 @@ class Member(Actor):
 
     async def _run_job(self, batch: RecordedBatch) -> None:
         """Work on a batch for long enough to meet a failover, and then settle it."""
-        batch.begin_job()
         await self.pause(3)
         with suppress(ChronosError):
             fails = self._jobs.random() < self.world.swarm.nacked and not self.world.calm.is_set()
