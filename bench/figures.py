@@ -19,6 +19,12 @@ _PRODUCTION: Final = (
 )
 #: Work, section, piece and result. `{case|figure}` stands for that figure's median.
 ROWS: Final = (
+    (
+        "Capacity of one node: single events to 48 partitions, consumed meanwhile, p99 under 25 ms",
+        "bench",
+        "capacity",
+        "{1 node, local disk, 48 partitions|events/s}/s",
+    ),
     *(
         (
             f"Single publishes to 48 partitions, consumed meanwhile: {case}",

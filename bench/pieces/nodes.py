@@ -17,7 +17,7 @@ _TOPICS: Final = 4
 _PARTITIONS: Final = 18
 
 
-def piece(count: Sequence[int] = (3, 6, 9), rate: int = 300, seconds: float = 12.0) -> Piece:
+def piece(count: Sequence[int] = (3, 6, 9), rate: int = 200, seconds: float = 12.0) -> Piece:
     """Build a case for each number of nodes."""
     serving = partial(day.serving, _TOPICS, _PARTITIONS, ())
     cases = [Case(f"{n} nodes", partial(day.measure, serving, n, rate, seconds)) for n in count]

@@ -31,7 +31,7 @@ _SLOW_COMMITS: Final = 8
 
 
 class Phase(Enum):
-    """Who has the journal. `begin` leaves IDLE, and `end` returns to it unless the disk failed."""
+    """A commit's phase. `begin` leaves IDLE, and `end` returns to it unless the disk failed."""
 
     IDLE = auto()
     #: A thread writes and syncs.
