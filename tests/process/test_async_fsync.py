@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from chronosdb.client import ChronosError
-from tests.process.faults_machine import SyncDelay
+from tests.process.faults_machine import FakeClock, SyncDelay
 from tests.process.harness import TOPIC, client
 
 pytestmark = [
@@ -74,4 +74,14 @@ async def test_without_the_setting_a_node_answers_while_writes_block(start_node,
             await db.stats()
         assert not acked
         faults.fail("node", "frozen", 0)
+    assert len(acked) == 30
+
+
+@pytest.mark.skipif(bool(FakeClock.missing()), reason="needs libfaketime")
+async def test_a_thread_commits_to_a_slow_disk_under_libfaketime(start_node, faults, tmp_path):
+    faults.set("node", 0.002)
+    wrapper = FakeClock(tmp_path / "clock").wrapper + faults.wrapper("node")
+    node, acked = await start_node(wrapper=wrapper), []
+    async with client(node) as db:
+        await publish_some(db, acked)
     assert len(acked) == 30

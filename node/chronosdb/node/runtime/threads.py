@@ -12,7 +12,6 @@ import queue
 import select
 import sys
 import threading
-import time
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Final, TypeVar, TypeVarTuple
@@ -110,7 +109,7 @@ class WorkerThreads:
         if block:
             self._report(_COMMIT_MS)
         else:
-            time.sleep(_HEAD_START_S)
+            select.select((), (), (), _HEAD_START_S)  # `time.sleep` fails under libfaketime.
 
     def _report(self, block_ms: int = 0) -> bool:
         """Report the end of the commit, if it ends within `block_ms`."""
