@@ -106,6 +106,8 @@ class Grace:
         self._until_ms = 0
         self._had_legacy = False
         self._is_withholding = False
+        #: Whether the former leader's log named the leased events.
+        self._is_exact = True
         self._absent: dict[int, _Absence] = {}
 
     def begin(self, roster: Roster, end: int) -> None:
@@ -113,6 +115,7 @@ class Grace:
         now_ms = self._host.clock_ms()
         self._awaited = roster.entries - {LEGACY}
         self._had_legacy = LEGACY in roster.entries
+        self._is_exact = roster.handover is not None and roster.handover.is_exact
         begun_ms = max(self._led_ms, self._rules.serving_ms)
         self._until_ms = begun_ms + self._rules.grace_ms
         if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
@@ -238,7 +241,10 @@ class Grace:
         fits = max(len(pieces), len(runs), len(holders)) <= RECORD_ROWS
         if is_needed and fits and self._rules.is_enabled():
             self.admitted.clear()
-            self._roster.hand_over(holders, Handover(pack_runs(runs), pulled_until_ms), outcome)
+            # A crash's grace period only starts over: a whole backlog must not wait for one lease.
+            is_exact = self._is_exact or not self.queue.withheld
+            handover = Handover(pack_runs(runs), pulled_until_ms if is_exact else 0, is_exact)
+            self._roster.hand_over(holders, handover, outcome)
         else:
             outcome(None)
 

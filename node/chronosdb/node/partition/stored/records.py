@@ -187,8 +187,10 @@ class Handover(msgspec.Struct, frozen=True, array_like=True):
     """The leases that a group had when its leader stopped delivering."""
 
     runs: bytes
-    #: When the last lease of a pulled event ends, or 0 if there is none.
+    #: When the last lease of a pulled event ends, or 0 if the next leader is not to wait for that.
     pulled_until_ms: int
+    #: False if `runs` also has events that were withheld after a crash, and so may be a backlog.
+    is_exact: bool = True
 
 
 class RosterChange(msgspec.Struct, frozen=True, array_like=True):
