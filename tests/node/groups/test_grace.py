@@ -5,7 +5,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from chronosdb.client import LeaseLost, Overloaded, connect
+from chronosdb.client import ChronosError, LeaseLost, Overloaded, connect
 from chronosdb.node.partition.stored.records import Kind
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster
@@ -284,6 +284,36 @@ async def test_a_reset_connection_keeps_the_job_and_blames_no_event(clock, mode)
         assert [one.state for one in (await db.story("t", "a")).groups] == ["retrying"]
 
 
+@pytest.mark.parametrize(("outage_s", "resets", "every_s"), [(20, 1, 0.1), (0, 10, 1.5)])
+async def test_earlier_troubles_do_not_delay_the_reconnect_after_a_reset(
+    clock, outage_s, resets, every_s
+):
+    async with standalone(clock, "a") as (node, db), (line := Line(node)).consume() as busy:
+        job = await start(busy)
+        await node.stop()
+        await trio.sleep(outage_s)
+        await node.start()
+        await job.extend(60)
+        async with join(db) as idle:
+            for _ in range(resets):
+                await trio.sleep(every_s)
+                await line.reset()
+            assert await received(idle, 3) == []
+            await job.nack(3600)
+
+
+@pytest.mark.parametrize("patience_s", [1, 60])
+async def test_an_ack_that_is_given_up_during_an_outage_still_counts(clock, patience_s):
+    async with standalone(clock, "a") as (node, db), join(db) as events:
+        job = await start(events)
+        await node.crash()
+        with trio.move_on_after(patience_s), pytest.raises(ChronosError):
+            await job.ack()
+        await node.start()
+        assert await received(events, 2 * GRACE_S) == []
+        assert (await db.story("t", "a")).of("g").state == "acked"
+
+
 async def test_the_events_of_a_killed_worker_move_within_a_second(clock):
     async with standalone(clock, "a") as (node, db), (line := Line(node)).consume() as killed:
         await start(killed)
@@ -376,6 +406,19 @@ async def test_a_planned_restart_withholds_only_the_pulled_events_for_their_leas
         await api.post(f"{GROUP}/ack", 204, receipts=[other["receipt"]])
         assert await pull(api, 25) == []
         assert ids(await pull(api, 10)) == ["a"]
+
+
+@pytest.mark.parametrize("restarts", [1, 2])
+async def test_a_backlog_waits_for_no_lease_if_a_restart_follows_a_crash(clock, restarts):
+    async with standalone(clock, "a", "b") as (node, _):
+        [kept] = await pull(api := Api(node))
+        renewal = {"receipts": [kept["receipt"]], "lease": 60}
+        await crash(node)
+        for _ in range(restarts):
+            await api.post(f"{GROUP}/extend", 204, **renewal)
+            await node.restart()
+        await api.post(f"{GROUP}/extend", 204, **renewal)
+        assert ids(await pull(api, GRACE_S + 1, limit=2)) == ["b"]
 
 
 @pytest.mark.parametrize("order", [(0, 1), (1, 0)])

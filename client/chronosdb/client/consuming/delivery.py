@@ -140,7 +140,7 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         """Acknowledge the event so that it is not delivered to this group again.
 
         Returns once the ack is durable. Acking is idempotent, and works even after a lost lease or
-        a reconnect.
+        a reconnect. If the call times out or is cancelled, the ack is retried in the background.
         """
         await self._settler.ack((self._slice,))
 

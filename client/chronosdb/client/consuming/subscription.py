@@ -226,6 +226,13 @@ class Subscription:
         acking[call := object()] = slices
         try:
             await self._membership.retry(lambda: self._ack_once(runs))
+        except BaseException as error:
+            # The events count as settled, so nothing else would keep them from running again.
+            if not self._inbox.ended and (not isinstance(error, ChronosError) or error.retryable):
+                for source, own in runs.items():
+                    for run in own:
+                        self._membership.acks.add(source, run)
+            raise
         finally:
             del acking[call]
 
@@ -249,7 +256,6 @@ class Subscription:
             if not error.retryable or self._inbox.ended:
                 raise
             logger.warning("an ack was not confirmed, and is retried in the background: %r", error)
-            self.ack_soon(event)
 
     def release(self, event: Slice, reason: str) -> None:
         """Return one event to the group without a failure; see `Delivery.release`."""

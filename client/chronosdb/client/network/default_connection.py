@@ -2,22 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from typing import Final
+from collections.abc import Callable
 
 import anyio
 
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.connection_log import ConnectionLog
 from chronosdb.client.network.dialer import Dialer
-from chronosdb.client.network.retry import Retry
+from chronosdb.client.network.retry import Redial, Retry
 from chronosdb.client.runtime.errors import client_closed, to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError
-
-#: Reset the backoff after a connection has lasted this long.
-STABLE_S: Final = 5.0
 
 
 class DefaultConnection:
@@ -34,7 +30,7 @@ class DefaultConnection:
         on_connect: Callable[[Connection], None],
     ) -> None:
         self._dialer = dialer
-        self._retry = retry
+        self._redial = Redial(retry)
         self._log = ConnectionLog()
         self._on_connect = on_connect
         #: Invariant: None only while `_failure` is set.
@@ -49,7 +45,6 @@ class DefaultConnection:
     async def run(self) -> None:
         """Stay connected until cancelled, or until every node rejects the client permanently."""
         connection = self.current
-        delays_s = self._retry.delays_s()
         try:
             while connection is not None:
                 started_s = anyio.current_time()
@@ -58,9 +53,8 @@ class DefaultConnection:
                 self._change(None, connection.loss())
                 if connection.welcome.address and connection.dialled is not None:
                     self._dialer.known_addresses.failed(connection.dialled)
-                if anyio.current_time() - started_s >= STABLE_S:
-                    delays_s = self._retry.delays_s()
-                connection = await self._reconnect(delays_s)
+                await anyio.sleep(self._redial.after_loss_s(anyio.current_time() - started_s))
+                connection = await self._reconnect()
         except BaseException:
             self._ended = True
             self._change(None, client_closed())
@@ -84,9 +78,8 @@ class DefaultConnection:
         assert self._failure is not None, "disconnected without a recorded failure"
         raise to_error(self._failure)
 
-    async def _reconnect(self, delays_s: Iterator[float]) -> Connection | None:
-        for delay_s in delays_s:
-            await anyio.sleep(delay_s)
+    async def _reconnect(self) -> Connection | None:
+        while True:
             try:
                 connection = await self._dialer.dial()
             except ChronosError as error:
@@ -99,8 +92,8 @@ class DefaultConnection:
                 self._change(connection, None)
                 return connection
             if self._ended:
-                break
-        return None
+                return None
+            await anyio.sleep(self._redial.after_failure_s())
 
     def _change(self, connection: Connection | None, failure: ChronosError | None) -> None:
         self.current = connection

@@ -10,8 +10,7 @@ from anyio.abc import TaskGroup
 
 from chronosdb.client.network.connection import Connection
 from chronosdb.client.network.connection_log import ConnectionLog
-from chronosdb.client.network.default_connection import STABLE_S
-from chronosdb.client.network.retry import Retry
+from chronosdb.client.network.retry import Redial, Retry
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.wire import messages as m
@@ -32,7 +31,7 @@ class NodeConnection:
         changed: Signal,
     ) -> None:
         self._dial = dial
-        self._retry = retry
+        self._redial = Redial(retry)
         self._log = ConnectionLog()
         self._tasks = tasks
         #: Fires when the connection opens or fails.
@@ -44,7 +43,6 @@ class NodeConnection:
         #: The last failure. It is raised to callers until `_retry_at_s`.
         self._failure: m.Failed | None = None
         self._retry_at_s = self._used_s = anyio.current_time()
-        self._delays_s = retry.delays_s()
 
     @property
     def current(self) -> Connection | None:
@@ -79,26 +77,25 @@ class NodeConnection:
         self._scope.cancel()
 
     async def _run(self) -> None:
-        began_s = anyio.current_time()
         with anyio.CancelScope() as self._scope:
             try:
                 connection = await self._dial()
             except ChronosError as error:
                 self._log.failed(error)
-                self._back_off(error)
+                self._back_off(error, self._redial.after_failure_s())
                 return
             self._log.connected(connection)
             self._current = connection
             self._changed.fire()
+            began_s = anyio.current_time()
             await connection.run()
             self._log.lost(connection)
-            if anyio.current_time() - began_s >= STABLE_S:
-                self._delays_s = self._retry.delays_s()
-            self._back_off(connection.loss())
+            pause_s = self._redial.after_loss_s(anyio.current_time() - began_s)
+            self._back_off(connection.loss(), pause_s)
 
-    def _back_off(self, error: ChronosError) -> None:
+    def _back_off(self, error: ChronosError, pause_s: float) -> None:
         self._current = None
         self._running = False
         self._failure = to_failed(error)
-        self._retry_at_s = anyio.current_time() + next(self._delays_s)
+        self._retry_at_s = anyio.current_time() + pause_s
         self._changed.fire()

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterator
 from dataclasses import dataclass
+from itertools import islice
 from typing import Final, TypeAlias, TypeVar
 
 import anyio
@@ -19,6 +20,9 @@ T = TypeVar("T")
 
 #: Errors after which the attempt may still have succeeded.
 _UNKNOWN: Final = (ConnectionLost, Timeout, NotLeader)
+
+#: A connection that has lasted this long was not dropped by a node that refuses the client.
+_STABLE_S: Final = 1.0
 
 #: Waits up to the given number of seconds after a failed attempt.
 Pause: TypeAlias = Callable[[ChronosError, float], Awaitable[None]]
@@ -65,3 +69,27 @@ class Retry:
                     reported = last
                 await pause(last, delay_s)
         raise reported or Timeout(f"no answer within {self.timeout_s:g} s; the outcome is unknown")
+
+
+class Redial:
+    """The pauses before a connection is opened again.
+
+    A running job keeps its lease only if its worker reconnects promptly. So failed attempts and
+    short-lived connections back off separately: an earlier outage does not delay the next reconnect.
+    """
+
+    def __init__(self, retry: Retry) -> None:
+        self._retry = retry
+        self._losses_s = retry.delays_s()
+        self._failures_s = retry.delays_s()
+
+    def after_loss_s(self, lasted_s: float) -> float:
+        """Return the pause after the end of a connection."""
+        if lasted_s >= _STABLE_S:
+            self._losses_s = self._retry.delays_s()
+        self._failures_s = islice(self._retry.delays_s(), 1, None)
+        return next(self._losses_s)
+
+    def after_failure_s(self) -> float:
+        """Return the pause after a failed attempt to connect."""
+        return next(self._failures_s)
