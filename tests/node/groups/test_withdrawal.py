@@ -5,7 +5,9 @@ import trio
 
 from chronosdb.client import Event, Overloaded
 from tests.node.groups.test_stories import anywhere, consume, on_one_node, states
+from tests.node.metadata.test_feature_level import install
 from tests.support.http_api import everywhere, ids, publish
+from tests.support.in_cluster import unstarted_cluster
 from tests.support.in_process import topic_broker
 from tests.support.kafka import kafka_broker
 
@@ -129,17 +131,23 @@ async def test_nothing_is_withdrawn_while_a_lost_lease_may_last(autojump_clock, 
         assert await withdraw(db) == "cancelled"
 
 
-async def test_a_consumer_drops_what_a_former_leader_had_sent(nodes):
-    await nodes.topic(partitions=6, ack_timeout_ms=2000)
-    async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:
-        await queue_up(db, "bcd")
-        sent = await db.publish("t", b"", message_id="e", key="k")
-        await trio.sleep(1)
-        leader = nodes.any.view.topics["t"].leaders[sent.partition]
-        other = next(name for name in nodes.nodes if name != leader)
-        await db.cluster.transfer(other, topic="t", partition=sent.partition)
-        await trio.sleep(5)
-        assert await drain(events) == "bcde"
+@pytest.mark.usefixtures("autojump_clock")
+@pytest.mark.parametrize("level", [3, 4])
+async def test_a_consumer_drops_what_a_former_leader_had_sent(level):
+    async with unstarted_cluster() as nodes:
+        for node in nodes.nodes.values():
+            install(node, level)
+        await nodes.start()
+        await nodes.topic(partitions=6, ack_timeout_ms=20_000)
+        async with nodes.library() as db, consume(db, max_stall=600, credits=30) as events:
+            await queue_up(db, "bcd")
+            sent = await db.publish("t", b"", message_id="e", key="k")
+            await trio.sleep(1)
+            leader = nodes.any.view.topics["t"].leaders[sent.partition]
+            other = next(name for name in nodes.nodes if name != leader)
+            await db.cluster.transfer(other, topic="t", partition=sent.partition)
+            await trio.sleep(5)
+            assert await drain(events) == "bcde"
 
 
 @anywhere
