@@ -194,6 +194,34 @@ class TestWithOneWorker:
         assert not (tmp_path / "ran").exists()
 
 
+def enqueue_unknown_task(jobs, site, db, **options):
+    """Enqueue a task from the module `newer`, which the site lacks. Return its topic and id."""
+    topic = f"{site.prefix}.default"
+    record = json.loads(db.get(topic, jobs.echo.enqueue().id).payload) | {"task": "newer.echo"}
+    return topic, db.publish(topic, json=record, **options).message_id
+
+
+@pytest.mark.parametrize("is_occurrence", [False, True])
+def test_a_task_of_a_new_release_waits_for_a_worker_that_has_it(jobs, bare, db, is_occurrence):
+    header = import_module("chronosdb.contrib.django.recurring").DECLARED_BY
+    meta = {header: bare.prefix} if is_occurrence else {}
+    with bare.configured(unknown_task_wait=0 if is_occurrence else 60) as site:
+        event = enqueue_unknown_task(jobs, site, db, meta=meta)
+        with site.worker():
+            until(lambda: (own := db.story(*event).of("django")) and own.state == "retrying")
+            (site.directory / "newer.py").write_text("from tests.contrib.django_jobs import echo")
+            until(lambda: db.story(*event).of("django").state == "acked")
+
+
+def test_a_task_that_no_worker_has_ends_as_a_dead_letter(jobs, bare, db):
+    with bare.configured(unknown_task_wait=1) as site:
+        topic, _ = enqueue_unknown_task(jobs, site, db)
+        with site.worker():
+            until(lambda: list(db.dlq.list(topic)))
+    [letter] = db.dlq.list(topic)
+    assert (letter.attempts, "No module named 'newer'" in letter.reason) == (2, True)
+
+
 def test_a_killed_workers_task_is_repeated_and_sigterm_lets_it_finish(jobs, site, tmp_path):
     result = jobs.hold.enqueue(str(tmp_path))
     with site.worker():
@@ -520,6 +548,13 @@ def test_the_check_warns_of_a_schedule_whose_task_cannot_take_its_arguments(bare
         [warning] = site.backend.check()
     assert warning.id == "chronosdb.W003"
     assert "['bad']: each run would fail: missing a required argument: 'failures'" in warning.msg
+
+
+@pytest.mark.usefixtures("jobs")
+def test_the_check_warns_of_a_layout_for_an_unknown_queue(bare):
+    with bare.configured(fair={"default": True, "male": True}) as site:
+        [warning] = site.backend.check()
+    assert (warning.id, "'male'" in warning.msg) == ("chronosdb.W004", True)
 
 
 def test_a_star_stands_for_all_queues_even_if_the_setting_lists_none(jobs, site):

@@ -53,6 +53,11 @@ class Layouts:
                 given.append((name, queue, value))
         return cls(tuple(given))
 
+    @property
+    def queues(self) -> set[str]:
+        """The queues that an option names."""
+        return {queue for _, queue, _ in self._given if queue is not None}
+
     def of(self, queue: str) -> Layout:
         """Return a queue's layout."""
         return Layout(**{name: value for name, own, value in self._given if own in {None, queue}})

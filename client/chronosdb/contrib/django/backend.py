@@ -75,6 +75,12 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
                     hint="Give them the same 'server' and 'token', or each its own 'database'.",
                     id="chronosdb.W002",
                 )
+        for queue in sorted(self.config.layouts.queues - self.queues) if self.queues else ():
+            yield checks.Warning(
+                f"'fair' or 'partitions' of TASKS[{self.alias!r}] names the unknown queue {queue!r}.",
+                hint="Use a name from QUEUES. A queue keeps the layout with which it was created.",
+                id="chronosdb.W004",
+            )
         try:
             self.config.key_function()
             recurring.declared(self)

@@ -43,6 +43,8 @@ class Config:
     max_attempts: int
     backoff: int | float
     backoff_max: int | float
+    #: How many seconds a task that this worker cannot import waits for a worker that can.
+    unknown_task_wait: int | float
     #: The dotted path of a function of a task, its args and its kwargs, which returns its key.
     key: str | None
     #: The options `fair` and `partitions`.
@@ -70,6 +72,7 @@ class Config:
             "max_attempts": 1,
             "backoff": 10.0,
             "backoff_max": 3600.0,
+            "unknown_task_wait": 0,
             "key": None,
             "layouts": _layouts(where, options),
         }
@@ -89,11 +92,11 @@ class Config:
             raise ImproperlyConfigured(f"{where}: DATABASES has no {config.database!r}")
         if not 1 <= config.max_attempts <= _ATTEMPTS_MAX:
             raise ImproperlyConfigured(f"{where}: max_attempts must be from 1 to {_ATTEMPTS_MAX}")
-        if not (
-            0 <= config.backoff <= _BACKOFF_MAX_S and 0 <= config.backoff_max <= _BACKOFF_MAX_S
-        ):
+        waits_s = config.backoff, config.backoff_max, config.unknown_task_wait
+        if not all(0 <= wait_s <= _BACKOFF_MAX_S for wait_s in waits_s):
             raise ImproperlyConfigured(
-                f"{where}: backoff and backoff_max must be from 0 to {_BACKOFF_MAX_S} seconds"
+                f"{where}: unknown_task_wait, backoff and backoff_max must be from 0 to"
+                f" {_BACKOFF_MAX_S} seconds"
             )
         return config
 

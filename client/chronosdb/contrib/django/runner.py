@@ -29,6 +29,10 @@ _SAVE_ATTEMPTS: Final = 60
 _WATCHES: Final = "django_watches"
 _WATCH_MIN_S: Final = 5.0
 _WATCH_MAX_S: Final = 300.0
+#: A new release's schedule runs while old workers still serve its queue. Its occurrences therefore wait
+#: at least this long for a worker that has their task, and are offered at this interval.
+_DEPLOY_S: Final = 300.0
+_OFFER_S: Final = 2.0
 
 
 class Runner:
@@ -81,7 +85,10 @@ class Runner:
         try:
             result = records.decode(saved or event.payload, result_id, self._backend.alias)
         except Exception as error:
-            raise Reject(f"cannot load the task: {type(error).__name__}: {error}") from error
+            reason = f"cannot load the task: {type(error).__name__}: {error}"
+            if isinstance(error, ImportError) and self._may_wait_for_deploy(event):
+                raise RetryLater(_OFFER_S, reason, counts=False) from error
+            raise Reject(reason) from error
         if result.is_finished:
             return None
         if result.status == "RUNNING":  # A worker has crashed.
@@ -96,6 +103,11 @@ class Runner:
         )
         self._topics.save_result(result.id, records.encode(result))
         return result
+
+    def _may_wait_for_deploy(self, event: SyncDelivery) -> bool:
+        """Tell whether to offer a task that cannot be imported to the other workers once more."""
+        least_s = _DEPLOY_S if DECLARED_BY in event.meta else 0
+        return (event.attempt - 1) * _OFFER_S < max(least_s, self._backend.config.unknown_task_wait)
 
     def _run(self, result: Any, event: SyncDelivery) -> None:
         task, framework, sender = result.task, framework_of(result.task), type(self._backend)
