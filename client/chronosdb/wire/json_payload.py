@@ -38,6 +38,11 @@ def payload_of(payload: Data | None, json: object) -> bytes:
     if payload is None:
         try:
             payload = _encode(json)
+        except UnicodeDecodeError as error:
+            raise InvalidArgument(
+                f"json= cannot be encoded: a pydantic model has bytes that are not UTF-8 ({error});"
+                " set ser_json_bytes and val_json_bytes to 'base64' in its config"
+            ) from None
         except (TypeError, ValueError, RecursionError) as error:
             raise InvalidArgument(f"json= cannot be encoded: {error}") from None
     return check_payload(payload)

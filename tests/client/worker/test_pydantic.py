@@ -137,6 +137,26 @@ async def test_a_handler_receives_a_union_of_models(chronos_broker, kind):
     assert "greater than 0" in letter.reason
 
 
+@pytest.mark.parametrize("decorate", [dataclasses.dataclass, pydantic.dataclasses.dataclass])
+def test_an_alias_that_names_another_field_is_reported(decorate):
+    @decorate
+    class Move:
+        start: Annotated[int, Field(alias="end")]
+        end: int = Field(alias="start")
+        speed: int = Field(alias="speed")
+
+    with pytest.warns(UserWarning, match=r"alias of Move\.start, Move\.end reads"):
+        decoder(Move, "x")
+
+
+def test_bytes_that_a_model_cannot_write_come_with_a_remedy():
+    class Upload(BaseModel):
+        data: bytes
+
+    with pytest.raises(InvalidArgument, match="set ser_json_bytes"):
+        payload_of(None, Upload(data=b"\xff"))
+
+
 def test_hex_is_read_as_declared_and_base64_as_published():
     @pydantic.dataclasses.dataclass(config={"val_json_bytes": "hex"})
     class Upload:

@@ -15,7 +15,13 @@ import msgspec
 
 from chronosdb.client.worker.constraints import Constraints
 from chronosdb.client.worker.core_schemas import adapted_validator
-from chronosdb.client.worker.type_parts import is_model, needs_pydantic, other_encodings, parts_of
+from chronosdb.client.worker.type_parts import (
+    is_model,
+    needs_pydantic,
+    other_encodings,
+    parts_of,
+    shadowed_fields,
+)
 from chronosdb.wire.pydantic_values import (
     by_name,
     cached_adapter,
@@ -58,6 +64,8 @@ def _mixed_decoder(kind: Any, parts: list[Any], where: str) -> Decode:
         _warn(
             where, f"what json= writes may be mistaken for {', '.join(encodings)}, or the reverse"
         )
+    if shadowed := shadowed_fields(parts):
+        _warn(where, f"the alias of {', '.join(shadowed)} reads what json= wrote for another field")
     refusal: Exception | None = None
     if not any(isinstance(part, msgspec.Meta | type(msgspec.Struct)) for part in parts):
         try:

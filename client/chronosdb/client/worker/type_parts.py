@@ -86,6 +86,22 @@ def other_encodings(parts: list[Any]) -> list[str]:
     return sorted(found - {"base64", "Base64Encoder", "Base64UrlEncoder"})
 
 
+def shadowed_fields(parts: list[Any]) -> list[str]:
+    """Name the fields whose alias is the name of another field, under which `json=` writes that one."""
+    found = []
+    for kind in filter(has_fields, parts):
+        with suppress(NameError):
+            hints = get_type_hints(kind, include_extras=True)
+            fields = getattr(kind, "__dataclass_fields__", {})
+            for name, hint in hints.items():
+                default = fields[name].default if name in fields else None
+                declared = (*getattr(hint, "__metadata__", ()), default)
+                aliases = [getattr(one, "validation_alias", None) for one in declared]
+                if any(other in aliases for other in hints if other != name):
+                    found.append(f"{kind.__name__}.{name}")
+    return found
+
+
 def has_own_config(part: object) -> bool:
     """Tell whether a class that is no model has pydantic settings, which replace its parent's."""
     has_config = hasattr(part, "__pydantic_validator__") or hasattr(part, "__pydantic_config__")
