@@ -4,6 +4,8 @@ import fcntl
 import logging
 import os
 import re
+import subprocess
+import sys
 
 import pytest
 
@@ -14,11 +16,16 @@ def log(queue, text, logger="app"):
     queue.handle(logging.makeLogRecord({"name": logger, "msg": text}))
 
 
+def full_pipe():
+    out, into = os.pipe()
+    os.write(into, b"x" * (fcntl.fcntl(into, fcntl.F_GETPIPE_SZ) - 1) + b"\n")
+    return out, into
+
+
 @pytest.fixture(params=["blocking", "non-blocking"])
 def stalled(request):
     """A queue of 1,000 bytes on a full pipe, and a function that reads the pipe at last."""
-    out, into = os.pipe()
-    os.write(into, b"x" * (fcntl.fcntl(into, fcntl.F_GETPIPE_SZ) - 1) + b"\n")
+    out, into = full_pipe()
     os.set_blocking(into, request.param == "blocking")
     queue = LogQueue(into, 1000)
 
@@ -50,3 +57,11 @@ def test_other_lines_do_not_displace_audit_records(stalled):
     for number in range(2000):
         log(queue, f"change {number}", "app" if number % 100 else AUDIT_LOGGER)
     assert {f"change {number}" for number in range(0, 2000, 100)} <= set(read())
+
+
+@pytest.mark.slow
+def test_a_node_with_a_bad_setting_exits_although_nobody_reads_why():
+    out, into = full_pipe()
+    command = [sys.executable, "-m", "chronosdb.node", "--lease-grace", "bad"]
+    with os.fdopen(out), os.fdopen(into, "w"):
+        assert subprocess.run(command, stderr=into, timeout=60, check=False).returncode == 2

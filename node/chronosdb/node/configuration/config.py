@@ -11,6 +11,7 @@ from typing import Any, Final, Literal
 
 import click
 
+from chronosdb.client.runtime.log_queue import print_error, stderr_handler
 from chronosdb.node.configuration.origins import ORIGINS, PROXY, SUBNETS, Origin, Subnet
 from chronosdb.node.configuration.setting_kinds import (
     ADDRESS,
@@ -632,8 +633,8 @@ def node_command(run: Callable[[Config], object]) -> click.Command:
         try:
             config, sources = resolve_config(params, os.environ, read_settings_file)
         except ConfigError as error:
-            for problem in error.problems:
-                click.echo(f"error: {problem}", err=True)
+            stderr_handler()  # With its queue, a pipe that nobody reads cannot prevent the exit.
+            print_error("\n".join(f"error: {problem}" for problem in error.problems))
             sys.exit(2)
         if print_config:
             click.echo(render_config(config, sources), nl=False)
