@@ -39,7 +39,7 @@ _LEFT_ALONE: Final = {
     "overdue": "overdue (see --overdue)",
     "replaced": "replaced",
     "id_in_use": "already restored, or with an id that is in use again",
-    "cancelled_again": "cancelled again since",
+    "cancelled_again": "cancelled again since (--since instead of --cancel-id restores those too)",
     "erased": "erased",
     "expired": "expired",
     "forgotten": "cancelled before the dedup window",

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Callable
 from math import inf
 from typing import Final, final
@@ -32,6 +33,8 @@ logger = logging.getLogger(__name__)
 _UNANSWERED_MAX: Final = 2
 #: The heartbeat interval while the node has no lease.
 _EAGER_S: Final = 0.05
+#: A denial is logged once, although the measured skew in it changes with each heartbeat.
+_NUMBER: Final = re.compile(r"\d+")
 
 
 async def register_incarnation(
@@ -260,8 +263,8 @@ class HeartbeatSender:
             self._until_s = max(self._until_s, sent_s + response.lease_ms / 1000)
             self._why = ""
             self._granted.set()
-        elif node == self._metadata.leader and response.why != self._why:
-            self._why = response.why
+        elif node == self._metadata.leader and (why := _NUMBER.sub("", response.why)) != self._why:
+            self._why = why
             logger.info(
                 "node %s was denied its lease to lead partitions by controller %s: %s",
                 self._me,

@@ -76,7 +76,9 @@ def _describe(keeper: Timekeeper) -> str:
             f" {keeper.since_step_ms // 1000:,} s ago (step {keeper.steps} since the start)"
         )
     if not keeper.follows_system:
-        effect = "the node ignores it until the voters agree and clock_step_hold is over"
+        effect = (
+            "the node ignores it until clock_step_hold is over and, in a cluster, the voters agree"
+        )
     elif keeper.untrusted_ms:
         effect = "events fire by it, and deletions wait for clock_trust_after"
     else:

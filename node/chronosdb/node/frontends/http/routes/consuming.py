@@ -257,8 +257,8 @@ async def _settle(
     if lost:
         raise LeaseLost(
             f"{len(lost)} of the leases ended earlier, by an ack, a nack, the ack timeout, a"
-            " group reset or the end of a failover's grace period; the request was applied to the"
-            " others",
+            " group reset, a restore or the end of a failover's grace period; the request was"
+            " applied to the others",
             details={"lost": sorted(lost)},
         )
 
