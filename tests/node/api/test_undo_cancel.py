@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from chronosdb.client import CancelPeriod, InvalidArgument, RestoreResult
+from chronosdb.client import CancelPeriod, InvalidArgument, RestoreResult, prepare_event
+from chronosdb.testing.threads import InlineThreads
 from tests.node.api.test_restore import FAR_MS, pending, publish, topic
 from tests.node.metadata.test_feature_level import install
 from tests.support import http_api
@@ -111,3 +112,15 @@ async def test_a_lost_cancel_id_restores_nothing(clock, lost_id):
         with pytest.raises(InvalidArgument, match="32 hexadecimal digits"):
             await db.restore_cancelled("t", cancel_id=lost_id)
         assert await pending(db) == []
+
+
+async def test_an_undo_does_not_wait_for_a_read_per_event(clock, monkeypatch):
+    reads, read = [], InlineThreads.read_briefly
+    monkeypatch.setattr(InlineThreads, "read_briefly", lambda *call: reads.append(read(*call)))
+    async with topic(clock) as (_, db):
+        events = [prepare_event("t", b"", key=str(n), at=FAR_MS) for n in range(1000)]
+        await db.publish_many("t", events)
+        cancel_id = await cancel_all(db)
+        reads.clear()
+        assert (await db.restore_cancelled("t", cancel_id=cancel_id)).restored == 1000
+    assert 0 < len(reads) < 400

@@ -7,7 +7,6 @@ tells whether its id was used again, which is also what makes a repeated restore
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable
 from functools import partial
 from typing import Final
 
@@ -88,9 +87,14 @@ class Restorer:
     ) -> Counter[str]:
         """Restore what can be restored of `published`, the first events of `found`; count outcomes."""
         batch = await _with_latest_dues(leader, found.offsets, published)
-        is_barred = partial(_is_barred, request, found, batch)
-        barred = [await leader.read(is_barred, leader.receipt, row) for row in range(batch.count)]
         offsets, ids = found.offsets[: batch.count].tolist(), batch.ids()
+        # Only an undo leaves alone the events that were cancelled again.
+        undone = [
+            cancel_receipts.Cancelled(offset, batch.key(row), found.marks.item(row))
+            for row, offset in enumerate(offsets if isinstance(request, m.UndoCancel) else ())
+        ]
+        find_barred = partial(cancel_receipts.repeated, undone)
+        barred = await leader.read(find_barred, leader.receipts)
         holders = await leader.offsets_of(ids)
         elsewhere = await self._used_at_home(leader, batch)
         schedules, now_ms = self._metadata.view.schedules, leader.now_ms
@@ -110,7 +114,7 @@ class Restorer:
                 or is_outdated(ids[row], request.topic, schedules),
                 "forgotten": holders[row] is None or found.times_ms.item(row) <= window_start_ms,
                 "id_in_use": is_superseded or row in elsewhere,
-                "cancelled_again": barred[row],
+                "cancelled_again": row in barred,
                 "expired": expires_ms is not None and expires_ms <= now_ms,
                 "overdue": due_ms <= now_ms and not request.overdue,
             }
@@ -127,7 +131,7 @@ class Restorer:
                 rows,
                 request.token,
                 latest=batch,
-                is_barred=lambda staging, row: is_barred(staging.receipt, row),
+                barred=find_barred,
             )
             stored: int = await await_callback(lambda done: leader.submit(restore(done)))
             counts["id_in_use"] = max(0, counts["id_in_use"] + len(rows) - stored)
@@ -158,21 +162,6 @@ async def _read(leader: Partition, offsets: Int64s) -> EventBatch:
             if is_full := stop < page.batch.count or builder.nbytes >= nbytes:
                 break
     return EventBatch(builder.build())
-
-
-def _is_barred(
-    request: m.RestoreCancelled,
-    found: Cancels,
-    batch: EventBatch,
-    receipt: Callable[[bytes], int | None],
-    row: int,
-) -> bool:
-    """Tell whether an undo must leave an event alone, because it was cancelled again."""
-    if not isinstance(request, m.UndoCancel):
-        return False
-    return cancel_receipts.was_repeated(
-        receipt, found.offsets.item(row), batch.key(row), found.marks.item(row)
-    )
 
 
 async def _with_latest_dues(leader: Partition, offsets: Int64s, batch: EventBatch) -> EventBatch:

@@ -569,6 +569,10 @@ class Partition:
         """Return what the request with this token left for its repetition. Call through `read`."""
         return self._state.receipts.get(token)
 
+    def receipts(self, tokens: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the results of those tokens that have a receipt. Call through `read`."""
+        return self._state.receipts.get_many(tokens)
+
     def find(self, message_id: bytes) -> Found | None:
         """Look up the event with this id, inside the dedup window. An erased one is not found."""
         known = self._state.dedup.find([message_id])

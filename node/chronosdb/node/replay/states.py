@@ -38,5 +38,5 @@ def due_column(history: History, offsets: Int64s, batch: EventBatch) -> bytes:
 
 def latest_dues(history: History, offsets: Int64s, batch: EventBatch) -> bytes:
     """Encode the latest due times of the events in `batch`, whose `offsets` may be far apart."""
-    moved = zip(map(history.state.timers.due_of, offsets.tolist()), batch.due, strict=True)
-    return np.array([due if to is None else to for to, due in moved], np.int64).tobytes()
+    moved = history.state.timers.dues_of(offsets.tolist())
+    return np.fromiter(map(moved.get, offsets.tolist(), batch.due), np.int64).tobytes()

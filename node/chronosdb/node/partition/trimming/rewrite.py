@@ -54,9 +54,9 @@ class CarryProposal:
         if timers.moved:
             for i in np.flatnonzero(pending).tolist():
                 due_ms[i] = timers.moved.get(int(load.offsets[i]), int(due_ms[i]))
-        for i in np.flatnonzero(~pending).tolist():
-            if (moved_ms := timers.due_of(int(load.offsets[i]))) is not None:
-                due_ms[i] = moved_ms
+        ended = load.offsets[~pending].tolist()
+        if moved := timers.dues_of(ended):
+            due_ms[~pending] = list(map(moved.get, ended, due_ms[~pending].tolist()))
         return load.draft(due_ms, pending, staging.now_ms, staging.epoch, cancelled)
 
     def committed(self) -> None:

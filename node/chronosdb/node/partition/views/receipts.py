@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from chronosdb.node.partition.stored.view import Changes, Cut, View
@@ -43,6 +44,14 @@ class Receipts(View):
         """Return the result of the request with this token, or None if it has no receipt."""
         result = self._fresh.get(token, self._writing.get(token))
         return self.saved(token) if result is None else result
+
+    def get_many(self, tokens: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the results of those tokens that have a receipt, with far fewer reads than `get`."""
+        rows = zip(tokens, self._store.get_many(tokens), strict=True)
+        found = {token: int.from_bytes(raw, "little") for token, raw in rows if raw is not None}
+        for newer in (self._writing, self._fresh):
+            found |= {token: newer[token] for token in tokens if token in newer}
+        return found
 
     def saved(self, token: bytes) -> int | None:
         """Return the result that the store holds for this token, if any."""

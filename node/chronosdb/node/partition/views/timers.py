@@ -163,11 +163,19 @@ class Timers(View):
 
     def due_of(self, offset: int) -> int | None:
         """Return a rescheduled event's latest due time, or None if it was never rescheduled."""
-        for known in (self.moved, self._ended, self._saving_ended):
-            if offset in known:
-                return known[offset]
-        raw = self._store.get(_ENDED + offset.to_bytes(8, "big"))
-        return None if raw is None else int.from_bytes(raw, "little", signed=True)
+        return self.dues_of([offset]).get(offset)
+
+    def dues_of(self, offsets: Sequence[int]) -> dict[int, int]:
+        """Map those of some events that were rescheduled to their latest due times, in few reads."""
+        dues: dict[int, int] = {}
+        for known in filter(None, (self._saving_ended, self._ended, self.moved)):
+            dues |= {offset: known[offset] for offset in offsets if offset in known}
+        others = [offset for offset in offsets if offset not in dues]
+        rows = self._store.get_many(_ENDED + offset.to_bytes(8, "big") for offset in others)
+        for offset, raw in zip(others, rows, strict=True):
+            if raw is not None:
+                dues[offset] = int.from_bytes(raw, "little", signed=True)
+        return dues
 
     def dues_between(self, start: int, stop: int) -> dict[int, int]:
         """Map the rescheduled events with offsets in [start, stop) to their latest due times."""

@@ -7,12 +7,24 @@ event, receipts last for the dedup window.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from hashlib import blake2b
+from typing import NamedTuple, TypeAlias
 
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
+
+#: Returns the results of those tokens that have a receipt.
+LookUp: TypeAlias = Callable[[Sequence[bytes]], Mapping[bytes, int]]
+
+
+class Cancelled(NamedTuple):
+    """An event, and the place of its cancellation in the log; see `CancelScan`."""
+
+    offset: int
+    key: bytes | None
+    mark: int
 
 
 def bulk_token(cancel_id: str) -> bytes:
@@ -42,13 +54,16 @@ def note_key(staging: Staging, key: bytes) -> Draft:
     return staging.add_receipt(_key_token(key), staging.state.applied_lsn)
 
 
-def was_repeated(
-    receipt: Callable[[bytes], int | None], offset: int, key: bytes | None, mark: int
-) -> bool:
-    """Tell whether an event was cancelled again after its cancellation at `mark`; see `CancelScan`."""
-    if receipt(_event_token(offset)):
-        return True
-    return key is not None and mark <= (receipt(_key_token(key)) or 0)
+def repeated(events: Sequence[Cancelled], look_up: LookUp) -> set[int]:
+    """Return the indices of the events that were cancelled again."""
+    by_event = [_event_token(event.offset) for event in events]
+    by_key = {key: _key_token(key) for _, key, _ in events if key is not None}
+    found = look_up([*by_event, *by_key.values()])
+    return {
+        index
+        for index, (_, key, mark) in enumerate(events)
+        if found.get(by_event[index]) or (key is not None and mark <= found.get(by_key[key], 0))
+    }
 
 
 def _event_token(offset: int) -> bytes:

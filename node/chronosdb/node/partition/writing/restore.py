@@ -12,6 +12,7 @@ from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.acks import Acks
+from chronosdb.node.partition.writing.cancel_receipts import LookUp
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
@@ -38,7 +39,7 @@ class RestoreProposal:
         outcome: Callable[[int | ChronosError], None],
         *,
         latest: EventBatch,
-        is_barred: Callable[[Staging, int], bool],
+        barred: Callable[[LookUp], set[int]],
     ) -> None:
         """Prepare to copy the rows of `batch` that `originals` maps to offsets, unless barred by now.
 
@@ -46,7 +47,7 @@ class RestoreProposal:
         then moved, so that a repeat of the original publish is still a duplicate.
         """
         self._latest = latest
-        self._is_barred = is_barred
+        self._barred = barred
         self._batch = batch
         self._originals = originals
         self._token = token
@@ -57,12 +58,11 @@ class RestoreProposal:
     def decide(self, staging: Staging) -> Draft | None:
         earlier, ids = staging.receipt(self._token), self._batch.ids()
         holders = staging.find(ids) or [None] * len(ids)
+        barred = self._barred(staging.receipts)
         rows = [
             row
             for row, offset in self._originals.items()
-            if holders[row] == offset
-            and staging.state.may_show(offset)
-            and not self._is_barred(staging, row)
+            if holders[row] == offset and staging.state.may_show(offset) and row not in barred
         ]
         self._count = len(rows) + (earlier or 0)
         if not rows:

@@ -102,6 +102,10 @@ class Staging(Struct):
         staged = self._receipts.get(token)
         return self.state.receipts.get(token) if staged is None else staged
 
+    def receipts(self, tokens: Sequence[bytes]) -> dict[bytes, int]:
+        """Return the results of many requests by token, together with all that are staged."""
+        return self.state.receipts.get_many(tokens) | self._receipts
+
     def add_receipt(self, token: bytes, result: int) -> Draft:
         """Stage the result of a request, and return the RECEIPT record for it."""
         self._receipts[token] = result
