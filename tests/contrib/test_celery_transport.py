@@ -369,7 +369,9 @@ def test_an_unused_temporary_queue_expires(connection, monkeypatch):
 
 
 @pytest.mark.soak
-def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path):
+@pytest.mark.parametrize("is_lease_lost", [False, True])
+def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path, is_lease_lost):
+    options = ("--lease-grace", "0s") if is_lease_lost else ()
     address = f"127.0.0.1:{free_port()}"
     with Connection(f"chronos://{address}?timeout=1s") as connection:
         with running_node(tmp_path, "--listen", address):
@@ -377,10 +379,13 @@ def test_a_message_is_handed_over_once_through_a_restart_of_the_node(tmp_path):
                 send(connection, label)
             receiver = Receiver(connection, prefetch_count=5)
             finished, running = receiver.next(), receiver.next()
+            if is_lease_lost:  # The message then returns through another subscription.
+                receiver.consumer.cancel()
+                receiver.consumer.consume()
         finished.ack()
         with connection.clone() as other, pytest.raises(OperationalError):
             other.ensure_connection(max_retries=0)
-        with running_node(tmp_path, "--listen", address), connect(address) as db:
+        with running_node(tmp_path, "--listen", address, *options), connect(address) as db:
             db.publish("jobs", Envelope(b'"new"', "application/json", "utf-8", {}, {}).encode())
             assert receiver.ack_all(1) == ["new"]
             running.ack()

@@ -194,6 +194,16 @@ class TestWithOneWorker:
         assert not (tmp_path / "ran").exists()
 
 
+def test_a_finished_task_that_is_delivered_again_does_not_run(jobs, site, db, tmp_path):
+    topic = f"{site.prefix}.default"
+    (tmp_path / "go").touch()
+    with site.worker():
+        finished(jobs.hold.enqueue(str(tmp_path)))
+        db.reset_group(topic, "django", to="earliest", force=True)
+        until(lambda: db.group(topic, "django").lag == 0)
+    assert (tmp_path / "runs").read_text() == "x"
+
+
 def enqueue_unknown_task(jobs, site, db, **options):
     """Enqueue a task from the module `newer`, which the site lacks. Return its topic and id."""
     topic = f"{site.prefix}.default"

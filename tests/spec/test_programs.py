@@ -160,7 +160,9 @@ def test_a_fair_group_keeps_the_order_of_a_key_when_its_member_leaves():
 
 
 @pytest.mark.parametrize("mode", ["shared", "fair"])
-def test_a_rate_does_not_slow_passing_over_expired_events(mode):
+def test_a_rate_does_not_slow_passing_over_expired_events(mode, monkeypatch):
+    # Random programs need room for their other work. One at a time costs over 200 here.
+    monkeypatch.setattr("tests.spec.rules.CALLS_PER_EVENT", 180)
     check(group(mode, "http"), step("flood", group="g"), publish(1), RECEIVE)
 
 

@@ -171,6 +171,7 @@ async def test_ending_the_client_under_a_running_handler_is_no_crash(autojump_cl
                         nursery.cancel_scope.cancel()
                         await trio.sleep_forever()
                 nursery.cancel_scope.cancel()
+            await trio.sleep(1)  # A crash counts only after the wait for a reconnect.
         assert attempts == [1, 2, 3]
         assert await outcome(db) == (1, [])
 
