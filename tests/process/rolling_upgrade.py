@@ -260,7 +260,7 @@ def _upgrade_from(revision: str, seed: int, rate: float) -> bool:
     with workplace("chronos-upgrade-") as place:
         released = extract(revision, place.path / "released")
         trio.run(upgrade_standalone, released, place.path)
-        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1)
+        plan = Plan(seconds=30, seed=seed, rate=rate, every_s=1, varies_fsync=False)
         result, verdict = run_load(place.path, plan, partial(RollingUpgrade, released))
         print_verdict(Console(width=140, highlight=False), place.path / "history.jsonl", verdict)
         place.keep = not result.kept

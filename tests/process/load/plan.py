@@ -40,6 +40,8 @@ class Plan:
     #: The retention time and dedup window; 0 keeps everything.
     retention_s: float = 0.0
     node_options: tuple[str, ...] = ()
+    #: Whether odd seeds turn on `async_fsync`, which nodes before 0.4.0 lack.
+    varies_fsync: bool = True
     healed_ms: int = HEALED_MS
     #: Whether a cluster uses TLS and authentication.
     secure: bool = False
@@ -53,16 +55,13 @@ class Plan:
 
     @property
     def options(self) -> tuple[str, ...]:
-        """The nodes' flags: segments roll, checkpoints run and retries end between faults.
-
-        Odd seeds turn on `async_fsync`.
-        """
+        """The nodes' flags: segments roll, checkpoints run and retries end between faults."""
         checkpoint_ms = round(1000 * min(2, max(0.1, self.every_s / 3)))
         return (
             *("--http", "off", "--checkpoint-interval", f"{checkpoint_ms}ms"),
             *("--segment-bytes", "1MB" if self.rate < 1000 else "32MB"),
             *("--ack-timeout", "2s", "--backoff", "100ms", "--backoff-max", "1s"),
-            *(("--async-fsync",) if self.seed % 2 else ()),
+            *(("--async-fsync",) if self.varies_fsync and self.seed % 2 else ()),
             *("--max-attempts", str(SETTINGS["max_attempts"]), *self.node_options),
         )
 
