@@ -5,9 +5,10 @@ from __future__ import annotations
 import trio
 
 from chronosdb.node.partition.partition import Partition
+from chronosdb.node.partition.partition_id import PartitionId
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.proposals import Placement
-from tests.node.replication.cluster import ReplicaCluster, publish
+from tests.node.replication.cluster import ReplicaCluster, publish, world
 
 
 async def _quiet_leader(w: ReplicaCluster) -> Partition:
@@ -66,3 +67,19 @@ async def test_among_many_peers_a_spare_waits_longer_unless_a_commit_needs_it(th
     assert three["c"].records() == three["a"].records()
     three.cut_off("b")
     assert await _publish_ms(leader, "two") < 52
+
+
+async def test_among_many_peers_a_spares_records_join_its_next_request(autojump_clock):
+    async with world(autojump_clock, "a", "b", "c", start=False) as three:
+        three.place(second := PartitionId("t", 1, 1), "a", "c", "b")
+        for host in three.nodes.values():
+            await host.start()
+        await publish(other := await three.leader(second), "allocates space")
+        leader = await _quiet_leader(three)
+        for name in "defghi":
+            three["a"].life.replica_manager._sender(name)
+        await _publish_ms(leader, "one")
+        await trio.sleep(0.06)
+        assert three["c"].log().end_lsn < three["a"].log().end_lsn
+        await _publish_ms(other, "two")
+        assert three["c"].records() == three["a"].records()

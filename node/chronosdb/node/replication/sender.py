@@ -51,8 +51,8 @@ _LINGER_MS: Final = 250
 #: Records that no commit waits for are collected for this long, unless they reach this size.
 _TRAIL_MS: Final = 50
 _TRAIL_BYTES: Final = 32 * 1024
-#: With over two peers, they wait for up to this many such periods, so that a node's requests do not
-#: multiply with its peers. A commit that still waits after one period ends that.
+#: With over two peers, they then join the peer's next request, or wait for this many periods in all,
+#: so that a node's requests do not multiply with its peers. A commit that still waits ends that.
 _TRAIL_PERIODS_MAX: Final = 4
 #: The weight of one request in the average response time.
 _WEIGHT: Final = 1 / 16
@@ -156,6 +156,10 @@ class Sender:
         if is_early and not any(follower.could_end_a_commit for follower in self._trailing):
             self._agenda.after(_TRAIL_MS, self._end_trail)
             return
+        self._wake_trailing()
+
+    def _wake_trailing(self) -> None:
+        self._agenda.cancel(self._end_trail)
         self._trail_periods = 0
         trailing, self._trailing = self._trailing, {}
         for follower in trailing:
@@ -163,6 +167,7 @@ class Sender:
             self.wake(follower)
 
     def _end_linger(self) -> None:
+        self._agenda.cancel(self._end_linger)
         lingering, self._lingering = self._lingering, {}
         for follower in lingering:
             self.wake(follower)
@@ -190,6 +195,9 @@ class Sender:
 
     def _send(self) -> None:
         """Send requests for the ready followers, as far as the limits allow."""
+        if self._trail_periods and self._ready:
+            self._wake_trailing()
+            self._end_linger()
         while self._ready and len(self._in_flight) + self._reading < _CALLS_MAX:
             if not self._peers.has_capacity(self._node):
                 if self._peers.is_up(self._node):  # No event signals when the buffer drains.
