@@ -14,10 +14,11 @@ from chronosdb.client import ChronosError, Reject, Worker, connect
 
 tenant = ContextVar("tenant", default=None)
 turns = defaultdict(asyncio.Lock)
+reports = os.dup(1)
 
 
 def say(*words):
-    os.write(1, json.dumps(words).encode() + b"\n")
+    os.write(reports, json.dumps(words).encode() + b"\n")
 
 
 def pauses(event):

@@ -4,9 +4,11 @@ import json
 from functools import partial
 from uuid import uuid4
 
+import pytest
 import trio
 
 from chronosdb.client import Event
+from chronosdb.contrib.celery.envelope import Envelope
 
 WORKER = {"concurrency": 1, "mode": "shared", "timeout": 600, "grace": 600}
 
@@ -18,6 +20,10 @@ async def until(condition):
 
 
 class Scene:
+    group = "g"
+    #: The features that the client does not offer.
+    lacks = ()
+
     def __init__(self, nursery, command, directory, db, *, proxy, addresses):
         self.db, self.proxy = db, proxy
         self._nursery, self._command, self._addresses = nursery, command, addresses
@@ -32,7 +38,14 @@ class Scene:
         self.gated = {"until": str(self._gate)}
         settings = {"ack_timeout_ms": 3_600_000, "backoff_ms": 1} | settings
         await self.db.create_topic(self.topic, partitions, **settings)
-        await self.db.create_group(self.topic, "g", mode=mode)
+        await self.db.create_group(self.topic, self.group, mode=mode)
+
+    def needs(self, feature):
+        if feature in self.lacks:
+            pytest.skip(f"the client does not offer {feature}")
+
+    def payload(self, _name, job):
+        return json.dumps(job).encode()
 
     def open_gate(self):
         self._gate.touch()
@@ -40,7 +53,7 @@ class Scene:
     async def publish(self, jobs, key=None):
         """Publish jobs by id. The default key is the id."""
         events = [
-            Event(payload=json.dumps(job).encode(), message_id=name, key=key or name)
+            Event(payload=self.payload(name, job), message_id=name, key=key or name)
             for name, job in jobs.items()
         ]
         await self.db.publish_many(self.topic, events)
@@ -62,13 +75,13 @@ class Scene:
         await until(lambda: name in self.ids())
 
     async def outcome(self, name):
-        return (await self.db.story(self.topic, name)).of("g")
+        return (await self.db.story(self.topic, name)).of(self.group)
 
     async def drained(self):
         with trio.fail_after(120):
             while (  # noqa: ASYNC110 - polls the node
                 await self.db.count_pending(self.topic)
-                or (await self.db.group(self.topic, "g")).lag
+                or (await self.db.group(self.topic, self.group)).lag
             ):
                 await trio.sleep(0.1)
 
@@ -79,6 +92,26 @@ class Scene:
         await self.drained()
         self._log.write_text("")
         return worker
+
+
+class CeleryScene(Scene):
+    """Celery's own pool runs the jobs, and its own rules retry them and end them."""
+
+    group = "celery"
+    lacks = (
+        "a context for each call",
+        "a grace period",
+        "keyed groups",
+        "publishes with ids",
+        "retries by the node",
+        "timeouts",
+        "workers for dead letters",
+    )
+
+    def payload(self, name, job):
+        body = json.dumps([[json.dumps(job)], {}, {}]).encode()
+        headers = {"task": "job", "id": name}
+        return Envelope(body, "application/json", "utf-8", headers, {}).encode().encode()
 
 
 async def _kill(process):

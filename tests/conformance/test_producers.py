@@ -18,6 +18,7 @@ async def stored(scene):
 
 
 async def test_publishes_of_a_key_keep_their_order_whatever_their_options(scene):
+    scene.needs("publishes with ids")
     await scene.create()
     assert await (await scene.start(publish=STEPS)).wait() == 0
     assert await stored(scene) == list("abc")
@@ -26,6 +27,7 @@ async def test_publishes_of_a_key_keep_their_order_whatever_their_options(scene)
 @pytest.mark.soak
 @pytest.mark.parametrize("fault", FAULTS)
 async def test_no_fault_of_one_message_stores_an_event_twice_or_out_of_order(scene, fault):
+    scene.needs("publishes with ids")
     for number in count(4):  # If the handshake fails, so does `connect`.
         await scene.create()
         scene.proxy.faults = {scene.proxy.count + number: fault}
@@ -36,6 +38,7 @@ async def test_no_fault_of_one_message_stores_an_event_twice_or_out_of_order(sce
 
 
 async def test_a_full_partition_delays_no_other(scene):
+    scene.needs("publishes with ids")
     await scene.create(2, max_pending=1)
     full, free = (
         next(k for k in "abcdef" if partition_for(k.encode(), b"", 2) == n) for n in (0, 1)

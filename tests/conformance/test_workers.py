@@ -11,6 +11,8 @@ pytestmark = pytest.mark.slow
 
 @pytest.mark.parametrize(("then", "calls"), [("fail", 3), ("reject", 1)])
 async def test_a_failing_event_becomes_a_dead_letter(scene, then, calls):
+    if then == "fail":
+        scene.needs("retries by the node")
     await scene.create(max_attempts=3)
     await scene.publish({"a": {"then": then}})
     await scene.start()
@@ -19,6 +21,7 @@ async def test_a_failing_event_becomes_a_dead_letter(scene, then, calls):
 
 
 async def test_a_keys_events_run_one_after_another(scene):
+    scene.needs("keyed groups")
     await scene.create(mode="keyed")
     await scene.publish({name: {"sleep": 0.06 - 0.02 * n} for n, name in enumerate("abc")}, "k")
     await scene.start(concurrency=4)
@@ -28,7 +31,7 @@ async def test_a_keys_events_run_one_after_another(scene):
 
 async def test_a_key_at_its_concurrency_delays_no_other(scene):
     await scene.create(mode="fair")
-    await scene.db.update_group(scene.topic, "g", key_concurrency=2)
+    await scene.db.update_group(scene.topic, scene.group, key_concurrency=2)
     await scene.publish(dict.fromkeys("abcde", scene.gated), "busy")
     await scene.start(concurrency=4)
     await until(lambda: len(scene.ids()) >= 2)
@@ -41,8 +44,9 @@ async def test_a_key_at_its_concurrency_delays_no_other(scene):
 
 
 async def test_a_retry_waits_for_the_rate_of_its_key(scene):
+    scene.needs("retries by the node")
     await scene.create(mode="fair")
-    await scene.db.update_group(scene.topic, "g", key_rate=0.0001)
+    await scene.db.update_group(scene.topic, scene.group, key_rate=0.0001)
     await scene.publish({"a": {"then": "fail"}, "b": {}}, "busy")
     await scene.start(concurrency=4)
     with trio.fail_after(60):
@@ -54,6 +58,7 @@ async def test_a_retry_waits_for_the_rate_of_its_key(scene):
 
 
 async def test_a_call_sees_nothing_of_the_previous_calls_context(scene):
+    scene.needs("a context for each call")
     await scene.create()
     await scene.publish({"a": {"tenant": "acme"}, "b": {}, "c": {}})
     await scene.start()
@@ -62,6 +67,7 @@ async def test_a_call_sees_nothing_of_the_previous_calls_context(scene):
 
 
 async def test_a_worker_for_dead_letters_can_precede_the_first(scene):
+    scene.needs("workers for dead letters")
     await scene.create()
     await scene.start(topic=f"{scene.topic}.dlq")
     with trio.fail_after(60):
@@ -88,6 +94,7 @@ async def test_an_event_that_kills_its_workers_becomes_a_dead_letter_alone(scene
 
 @pytest.mark.soak
 async def test_a_worker_whose_calls_hang_goes_on_or_exits_with_an_error(scene):
+    scene.needs("timeouts")
     await scene.create(max_attempts=2)
     await scene.publish({"a": {"then": "hang"}})
     worker = await scene.start(concurrency=2, timeout=0.3)
@@ -125,6 +132,7 @@ async def test_a_stop_finishes_the_running_call_and_hands_back_the_rest(scene):
 @pytest.mark.parametrize("state", ["down", "silent"])
 @pytest.mark.parametrize("call", ["running", "finished"])
 async def test_a_stop_keeps_to_its_grace_period_without_a_node(scene, state, call):
+    scene.needs("a grace period")
     await scene.create()
     await scene.publish({"a": scene.gated})
     worker = await scene.start(grace=0.5)
@@ -144,11 +152,11 @@ async def test_a_buffered_event_that_has_been_stopped_does_not_start(scene, caus
     await scene.create()
     await scene.warm_up()
     db, topic = scene.db, scene.topic
-    await db.pause_group(topic, "g")  # So that both events are fetched together.
+    await db.pause_group(topic, scene.group)  # So that both events are fetched together.
     await scene.publish({"a": scene.gated})
     expiry = 1 if cause == "expiry" else None
-    await db.publish(topic, json={}, message_id="b", key="b", expires_after=expiry)
-    await db.resume_group(topic, "g")
+    await db.publish(topic, scene.payload("b", {}), message_id="b", key="b", expires_after=expiry)
+    await db.resume_group(topic, scene.group)
     await scene.started("a")
     if cause == "erasure":
         await db.erase(topic, key="b")
@@ -156,7 +164,7 @@ async def test_a_buffered_event_that_has_been_stopped_does_not_start(scene, caus
         assert (await db.cancel(topic, "b", queued=True)).outcome == "cancelled"
     else:
         if cause == "pause":
-            await db.pause_group(topic, "g")
+            await db.pause_group(topic, scene.group)
         await trio.sleep(1.1)
     scene.open_gate()
     await until(lambda: scene.ids("end"))
