@@ -13,6 +13,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound
 from tests.node.partition.support import (
     DAY_MS,
+    FIRST,
     HOUR_MS,
     HOW,
     NODE,
@@ -116,6 +117,25 @@ async def test_a_carried_event_can_be_found_rescheduled_and_cancelled(node, clie
     await client.subscribe("late", start="latest")
     due = {"moved early": 50, "moved": 60, "kept": 100, "moved back": 110}
     await fired(node, client, {name: START_MS + at * DAY_MS for name, at in due.items()})
+
+
+async def test_a_fired_event_keeps_its_new_due_time_for_as_long_as_it_is_stored(node, client):
+    def saved():
+        return list(node.views.store.namespaced(FIRST.log_id + b"timer:over:").scan())
+
+    await days(node, client, 4)
+    await client.publish(event("moved", node.now_ms + DAY_MS))
+    await change(client, "moved", due_ms := node.now_ms + HOUR_MS)
+    async with node.library() as db:
+        await db.create_group("t", "slow", start="latest")
+    await days(node, client, 10)
+    async with node.library() as db:
+        dues = {one.message_id: one.latest_schedule_ts async for one in db.replay("t", by="offset")}
+        assert (first_offset(node) > 0, dues["moved"]) == (True, due_ms)
+        assert saved()
+        await db.delete_group("t", "slow")
+    await days(node, client, 3)
+    assert saved() == []
 
 
 @HOW

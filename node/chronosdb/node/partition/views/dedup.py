@@ -170,13 +170,6 @@ class DedupIndex(View):
             words = self._saved.filters.get(table, NO_FILTER)
             filters[table] = table.read_filter(self._tables) if words is NO_FILTER else words
 
-    @property
-    def lowest_retained(self) -> int:
-        """The lowest offset of an ended event whose id the running checkpoint keeps."""
-        start = self._next.retained.start
-        lowest = self.endings.below(start).min()
-        return start if lowest is None else lowest
-
     def end_checkpoint(self) -> None:
         """Switch to the checkpoint's tables, and free the ids that it has saved."""
         self._saved = self._next

@@ -12,7 +12,7 @@ import weakref
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import islice
+from itertools import chain, islice
 from typing import Final, TypeVar
 
 import msgspec
@@ -96,6 +96,8 @@ class PartitionState:
 
     #: `Clock.retention_ms` at the last `observe_time`. Ids are deleted by this time at most.
     retention_ms = 2**63
+    #: The log's start when a checkpoint last dropped the due times of deleted events.
+    _swept_lsn = 0
 
     def __init__(
         self,
@@ -458,11 +460,12 @@ class PartitionState:
         first = self._log.segments()[0].start.position
         cut = Cut(self.applied_lsn, first, reached.offset, window.lsn)
         changes = [(prefix, view.begin_checkpoint(cut)) for prefix, view in self._views]
-        changes += [
-            (_TIMERS, Changes(stale=[self.timers.ended_rows(self.dedup.lowest_retained)])),
-            (_META_KEY, Changes([(b"", msgspec.msgpack.encode(meta))])),
-        ]
+        changes.append((_META_KEY, Changes([(b"", msgspec.msgpack.encode(meta))])))
         forgotten = map(_RECEIPTS.__add__, forgotten)
+        if self._swept_lsn < self._log.start_lsn:  # Only then can events have been deleted.
+            self._swept_lsn = self._log.start_lsn
+            unused = self.timers.unused_dues(self._log.start_offset, self.is_stored)
+            forgotten = chain(forgotten, map(_TIMERS.__add__, unused))
         return Checkpoint(
             self._store, changes, forgotten, reached, cut.lsn, self.dedup.load_filters
         )
@@ -537,7 +540,7 @@ class Checkpoint:
     store: KeyValue
     #: Each view's changes, with the prefix of its keys.
     changes: Sequence[tuple[bytes, Changes]]
-    #: Keys of expired receipts before `reached`. They are rescanned unless `reached` is saved.
+    #: Keys of unused due times, and of receipts before `reached`, which are rescanned unless it is saved.
     forgotten: Iterator[bytes]
     reached: Place
     applied_lsn: int

@@ -401,12 +401,10 @@ class Timers(View):
         self.counts.end_checkpoint()
         self._saving_ended = {}
 
-    def ended_rows(self, offset: int) -> tuple[bytes, bytes]:
-        """Return the key range that stores the final due times of rescheduled events.
-
-        The range covers events below `offset` that are no longer pending.
-        """
-        return _ENDED, _ENDED + offset.to_bytes(8, "big")
+    def unused_dues(self, below: int, is_stored: Callable[[int], bool]) -> Iterator[bytes]:
+        """Yield the keys of the final due times of events that are gone. Does blocking I/O."""
+        keys = [key for key, _ in self._store.scan(_ENDED, _ENDED + below.to_bytes(8, "big"))]
+        yield from (key for key in keys if not is_stored(int.from_bytes(key[-8:], "big")))
 
     def _stored(self, key: bytes) -> bytes:
         raw = self._store.get(key)
