@@ -17,7 +17,6 @@ from bench.pieces import (
     partitions,
     pending,
     production,
-    publish,
     replication,
     restart,
     secure,
@@ -29,15 +28,14 @@ from bench.pieces import (
 
 
 def pieces() -> list[Piece]:
-    """Return the pieces, reduced to the quoted cases."""
+    """Return the pieces, reduced to the quoted cases that the comparison with peers lacks."""
     return [
         production.piece(),
         # Before the other users of its datasets, so that all its events have fired in bulk.
-        _without(drain.piece(), "cold", "log order, singly"),
-        _without(lateness.piece(), "published last"),
+        _without(drain.piece(), "cold", "log order"),
+        _without(lateness.piece(), "published last", "warm"),
         pending.piece(),
         steady.piece(),
-        publish.piece(callers=(8,), batch=(1000,)),
         burst.piece(events=(100_000,)),
         _without(latency.piece(seconds=5.0), "as fast as"),
         blocking.piece(),
@@ -56,4 +54,4 @@ def pieces() -> list[Piece]:
 
 def _without(piece: Piece, *texts: str) -> Piece:
     cases = [case for case in piece.cases if not any(text in case.name for text in texts)]
-    return replace(piece, cases=cases)
+    return replace(piece, cases=cases, baseline=piece.baseline and cases[0].name)

@@ -159,7 +159,7 @@ def test_the_readme_quotes_medians_and_marks_missing_figures() -> None:
     text = figures.table(
         {"bench": Record(), "peers": Record([table("connections", None, **rates)])}
     )
-    assert "| 17,600/s; Redis 5/s, PostgreSQL (not measured)/s |" in text
+    assert "| 17,600/s | (not measured)/s |" in text
 
 
 def test_a_document_without_markers_is_rejected() -> None:
