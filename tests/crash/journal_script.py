@@ -88,6 +88,10 @@ class JournalScript:
             self._expected[log.directory].written += self._stage(log, groups[log])
             if len(chosen) == 3:  # The other two are staged while the first is committed.
                 self._journal.cut()
+        if self._rng.random() < 0.3:  # Background work meets records that are not durable yet.
+            log = chosen[0]
+            self._rng.choice((log.write_back, log.allocate_ahead, self._journal.allocate_ahead))()
+            log.free_written()
         while any(log.synced_lsn < log.end_lsn for log in chosen):
             self._journal.commit()
 
@@ -148,15 +152,16 @@ class JournalScript:
         self.commit()
         start = self._journal.seal()
         for log in self._logs.values():
-            log.flush()
+            log.write_back()
             if self._rng.random() < 0.3:
                 self.commit()
+            log.free_written()
         self._journal.drop_before(start)
         self._journal.forget_before(start)
 
     def clear(self) -> None:
         for log in self._logs.values():
-            log.flush()
+            log.write_back()
         self._journal.clear()
 
     def crash(self) -> None:

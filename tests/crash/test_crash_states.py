@@ -156,7 +156,7 @@ def voided_before_the_sync(patch: pytest.MonkeyPatch) -> None:
 
 def trimmed_before_the_sync(patch: pytest.MonkeyPatch) -> None:
     """Bug: delete the journal's entries once their logs are written, but not synced."""
-    patch.setattr(Log, "flush", Log._writer)
+    patch.setattr(Log, "write_back", Log._writer)
 
 
 def replayed_without_sync(patch: pytest.MonkeyPatch) -> None:

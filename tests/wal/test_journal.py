@@ -94,13 +94,42 @@ def test_a_trim_keeps_the_void_marks_of_the_entries_that_it_keeps() -> None:
     assert after_a_power_cut(one.disk) == [b"kept"]
 
 
+def test_a_new_segment_of_the_journal_takes_two_fsyncs() -> None:
+    one = Journaled()
+    one.commit(b"a")
+    one.disk.calls.clear()
+    one.journal.seal()
+    assert [call for call in one.disk.calls if "sync" in call] == ["fdatasync", "fsync_dir"]
+    one.commit(b"b")
+    assert after_a_power_cut(one.disk) == [b"a", b"b"]
+
+
+def test_a_write_back_leaves_out_the_records_of_an_unfinished_commit() -> None:
+    one, synced = Journaled(), []
+    one.log.on_synced = lambda lsn, epoch: synced.append((lsn, epoch))
+    end_lsn = one.commit(b"a").next_lsn
+    one.journal.append(one.log, [Draft(1, 0, [b"b"], epoch=1)], 0)
+    one.log.write_back()
+    one.log.free_written()
+    assert synced == [(end_lsn, 0)]
+    assert bodies(one.disk.copy()) == [b"a"]
+    assert [bytes(record.body) for record in one.log.scan()] == [b"a", b"b"]
+
+
+def test_a_write_back_after_a_truncation_claims_no_discarded_record() -> None:
+    one = Journaled()
+    one.log.truncate(one.commit(b"discarded").lsn)
+    one.log.write_back()
+    assert one.log.flushed_lsn == 0
+
+
 def test_an_outdated_journal_overwrites_no_record() -> None:
     one = Journaled()
     lsn = one.commit(b"old").lsn
     old = one.disk.copy()
     one.log.truncate(lsn)
     one.commit(b"new")
-    one.log.flush()
+    one.log.write_back()
     outdated = read_journal(old, DATA.journal, 0, one.journal.nbytes)
     assert replay(one.disk, DATA, outdated) == ["1-0"]
     assert bodies(one.disk) == [b"new"]

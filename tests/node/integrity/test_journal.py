@@ -272,7 +272,7 @@ async def test_writes_bypass_a_journal_that_cannot_be_trimmed_in_time(clock, mon
     monkeypatch.setattr(commit_loop, "_TRIM_BYTES", 1000)
     monkeypatch.setattr(commit_loop, "JOURNAL_BYTES_MAX", 4000)
     async with topic_broker(clock, partitions=2) as (node, client):
-        with node.threads.held("flush"):
+        with node.threads.held("write_back"):
             await fill(client, IDS[:3])
             await fill(client, [f"e{n}" for n in range(60)], partition=1)
             assert 4000 <= read_journal(node.disk, COMMIT_JOURNAL).end_lsn < 4500

@@ -88,6 +88,44 @@ async def test_commits_go_on_while_a_trim_deletes_files(clock):
         assert (await (await node.connect()).get("meanwhile")).offset == 3
 
 
+async def test_a_partition_commits_while_a_trim_syncs_its_log(clock):
+    async with topic_broker(clock) as (node, client):
+        await delivered(node, client)
+        with node.threads.held("write_back"):
+            await node.wait(31_000)
+            with trio.fail_after(0.001):
+                await client.publish(event("meanwhile"))
+        await node.wait(1)
+        [partition] = node.node.mode.partition_manager.open_partitions()
+        assert partition._committer._log._reader.staged is None
+        await node.crash()
+        await node.start()
+        assert (await (await node.connect()).get("meanwhile")).offset == 3
+
+
+async def test_a_direct_write_waits_while_a_trim_syncs_its_log(clock):
+    async with topic_broker(clock) as (node, client):
+        await delivered(node, client)
+        [partition] = node.node.mode.partition_manager.open_partitions()
+        with node.threads.held("write_back"):
+            await node.wait(31_000)
+            large = await client.publish_later(event("large", payload=bytes(ENTRY_BYTES_MAX)))
+            await node.wait(1)
+            assert partition._committer._log.next_offset == 3
+        await client.reply(large)
+
+
+async def test_a_steady_load_never_waits_for_an_allocation(clock):
+    async with topic_broker(clock) as (node, client):
+        await delivered(node, client)
+        [partition] = node.node.mode.partition_manager.open_partitions()
+        direct_writes = dict(partition.counters.disk.direct_writes)
+        with node.threads.held("reserve"), trio.fail_after(0.001):
+            for n in range(300):
+                await client.publish(event(f"e{n}", payload=bytes(1000)))
+        assert partition.counters.disk.direct_writes == direct_writes
+
+
 async def test_a_sender_passes_a_backlog_of_chores(clock):
     async with broker(clock, start=False) as node, trio.open_nursery() as nursery:
         loop, order = CommitLoop(node.environment(), DiskCounters()), []

@@ -189,7 +189,8 @@ class Host(PartialNode):
             return
         for replica in self.replica_manager.replicas():
             if replica.log is not None and not replica.log_lock.is_held:
-                replica.log.flush()
+                replica.log.write_back()
+                replica.log.free_written()
                 self.life.loop.void(replica.log.directory)
 
     def records(self, identity: PartitionId = FIRST) -> list[Record]:

@@ -44,9 +44,9 @@ _OVERHEAD: Final = HEADER_BYTES + ENTRY.size + 255
 class Journal:
     """The journal's writer.
 
-    One thread at a time may use it, with two exceptions: others may call `void` and `drop_before`,
-    and after `cut`, one may stage entries while another commits. Nothing may be staged during
-    `reserve`, `seal`, `forget_before` and `clear`.
+    One thread at a time may use it, with these exceptions: others may call `void` and `drop_before`,
+    and after `cut`, one may stage entries while another commits and a third is in `allocate_ahead`.
+    None of those three may overlap with `reserve`, `seal`, `forget_before` or `clear`.
     """
 
     def __init__(
@@ -85,8 +85,9 @@ class Journal:
         # The commit under way: where its entries end, and its record until that is written.
         self._committing: list[tuple[Log, int]] = []
         self._unwritten: Draft | None = None
-        # Invariant: allocated bytes that no staged entry needs, so no commit finds the disk full.
-        self._room = 0
+        # Where the staged entries and the allocated space end. Invariant: the first is not above the
+        # second, so no commit finds the disk full.
+        self._staged_lsn = self._reserved_lsn = 0
         self._ahead = _AHEAD_MIN
         self._next_entry = 0
         # The number after the last entry of each log that has entries, by the log's directory.
@@ -95,11 +96,16 @@ class Journal:
     @property
     def is_low(self) -> bool:
         """Whether `reserve` should allocate more space."""
-        return self._room < self._ahead // 2
+        return self._reserved_lsn - self._staged_lsn < self._ahead // 2
+
+    @property
+    def is_running_low(self) -> bool:
+        """Whether `allocate_ahead` should do so, before commits have to wait for `reserve`."""
+        return self._log is not None and self._log.is_running_low(self._ahead // 2)
 
     def has_room(self, nbytes: int) -> bool:
         """Return whether an entry of `nbytes` fits. If not, the next `reserve` may allocate more."""
-        if nbytes + _OVERHEAD <= self._room:
+        if self._staged_lsn + nbytes + _OVERHEAD <= self._reserved_lsn:
             return True
         if self._ends or nbytes > self._ahead // 4:
             self._ahead = min(2 * self._ahead, _AHEAD_MAX)
@@ -168,22 +174,28 @@ class Journal:
                 log = Log.open(self._disk, self._directory, self._options, log_id=JOURNAL_ID)
             if log.end_lsn < self._start_lsn:
                 log.reset(Point(self._start_lsn, self._next_entry, 0, 0))
-            log.on_synced = self._on_synced
+            log.on_synced = lambda lsn, _epoch: self._on_synced(lsn)
             self._log = log
         try:
             self._log.reserve(self._ahead)
         finally:
-            self._room = self._log.reserved_bytes
+            self._staged_lsn = self._log.end_lsn
+            self._reserved_lsn = self._log.reserved_lsn
+
+    def allocate_ahead(self) -> None:
+        """Allocate more space while commits go on. Does blocking I/O, and may raise LogFailed."""
+        assert self._log is not None
+        self._log.allocate_ahead(max(self._ahead, min(self.nbytes // 4, _AHEAD_MAX)))
+        self._reserved_lsn = self._log.reserved_lsn
 
     def seal(self) -> Point:
         """Begin a new segment, and return where it starts. Raises as `reserve`."""
         assert self._log is not None
-        try:
-            [record] = self._log.append([Draft(SEAL_KIND, 0, [])])
-            self._log.sync()
-        finally:
-            self._room = self._log.reserved_bytes
+        # After the trim, this record tells a replay how far the journal had come.
+        record = self._log.begin_segment(Draft(SEAL_KIND, 0, []))
         self.nbytes += record.nbytes
+        self._staged_lsn = record.next_lsn
+        self.allocate_ahead()
         return Point(record.lsn, record.offset, 0, 0)
 
     def drop_before(self, start: Point) -> None:
@@ -207,10 +219,12 @@ class Journal:
         """Delete the journal, whose logs were all synced. Does blocking I/O, but needs no space."""
         if self._log is not None:
             self._start_lsn = self._log.end_lsn
-            self._log.flush()
+            self._log.write_back()  # This only closes its files.
             with FailStop(self._directory):
                 self._remove(self._start_lsn)
-        self._log, self.nbytes, self._room, self._ahead = None, 0, 0, _AHEAD_MIN
+        self._log = None
+        self.nbytes = self._staged_lsn = self._reserved_lsn = 0
+        self._ahead = _AHEAD_MIN
         self._entry_ends.clear()
 
     def void(self, directory: str) -> None:
@@ -232,7 +246,7 @@ class Journal:
         name = log.name
         head = ENTRY.pack(log.last_base_lsn, lsn, committed_lsn, len(raw), len(name))
         nbytes = ENTRY.size + len(name) + len(raw) + (0 if self._ends else HEADER_BYTES)
-        self._room -= nbytes
+        self._staged_lsn += nbytes
         self.nbytes += nbytes
         self._buffers += (head, name, raw)
         self._ends.append((log, lsn + len(raw)))

@@ -5,7 +5,8 @@ no locks; log_reader.py explains why that is safe.
 
 Records reach the disk in one of two ways. `append` and `copy` write them, and `sync` makes them
 durable. `stage` and `stage_copy` keep them in memory, the journal (journal.py) makes them durable,
-and the next write or `sync` moves them to the file.
+and the next write, `sync` or `write_back` moves them to the file. Staging may go on while another
+thread is in `write_back` or `allocate_ahead`.
 """
 
 from __future__ import annotations
@@ -72,8 +73,8 @@ class Log(ReadableLog):
     ) -> None:
         self.recovery: Recovery = found.recovery
         """The recovery report from opening the log."""
-        self.on_synced: Callable[[int], None] | None = None
-        """Called by `sync` with the new `synced_lsn`, in the writing thread."""
+        self.on_synced: Callable[[int, int], None] | None = None
+        """Called in the writing thread with the new `flushed_lsn`, and the last epoch below it."""
         self.on_discard: Callable[[], None] = lambda: None
         """Called before a truncation or reset, when the files hold all records durably."""
         self._fail_stop = FailStop(directory)
@@ -87,6 +88,8 @@ class Log(ReadableLog):
         self._synced_lsn = min(found.proven_lsn, found.tail.lsn)
         # Invariant: the same without the journal's help, so this is <= _synced_lsn.
         self._flushed_lsn = self._synced_lsn
+        # The end and the epoch of the last record that the journal has made durable.
+        self._confirmed = (0, 0)
         self._segment: SegmentWriter | None = None
         # The epoch of the last record, or None if not yet read.
         self._last_epoch: int | None = None
@@ -160,9 +163,14 @@ class Log(ReadableLog):
         return self._flushed_lsn
 
     @property
+    def reserved_lsn(self) -> int:
+        """The LSN at which the allocated space ends."""
+        return self.end_lsn if self._segment is None else self._segment.reserved_lsn
+
+    @property
     def reserved_bytes(self) -> int:
         """The bytes that can be appended without allocating space or starting a segment."""
-        return 0 if self._segment is None else self._segment.reserved_lsn - self.end_lsn
+        return self.reserved_lsn - self.end_lsn
 
     @property
     def has_deferred_repair(self) -> bool:
@@ -189,6 +197,38 @@ class Log(ReadableLog):
         """
         self.options.check_group(nbytes)
         self._reserve(nbytes, emergency=emergency)
+
+    def is_running_low(self, nbytes: int = 0) -> bool:
+        """Return whether `allocate_ahead` is due, or would be after `nbytes` more."""
+        return self._segment is not None and self.end_lsn + nbytes >= self._segment.low_lsn
+
+    def allocate_ahead(self, nbytes: int = 0) -> None:
+        """Reserve more space before it is needed; see `SegmentWriter.allocate_ahead`.
+
+        Raises:
+            LogFailed: the disk failed, now or earlier.
+        """
+        self._fail_stop.check()
+        if self._segment is not None:
+            with self._fail_stop:
+                self._segment.allocate_ahead(nbytes, partial(self.spendable, emergency=False))
+
+    def begin_segment(self, first: Draft) -> Record:
+        """Continue a synced log in a new segment, which is durable with the record `first`.
+
+        This takes two fsyncs, because the old segment keeps its unused space and gets no index file.
+
+        Raises:
+            DiskFull: the current segment stays in use.
+            LogFailed: the disk failed, now or earlier.
+        """
+        segment = self._writer()
+        assert segment.base_lsn < self._flushed_lsn == self.end_lsn
+        with self._fail_stop:
+            [record] = self._follow(segment, [first])
+        self._last_epoch = record.epoch
+        self.end_commit(None)
+        return record
 
     def has_space(self) -> bool:
         """Return whether the disk has free space beyond what is kept back for emergency writes."""
@@ -285,20 +325,38 @@ class Log(ReadableLog):
         return records
 
     def confirm(self, lsn: int) -> None:
-        """Note that the journal durably holds the staged records below `lsn`."""
+        """Note that the journal durably holds all staged records, which end at `lsn`."""
+        self._confirmed = lsn, self._last_epoch or 0
         self._synced_lsn = max(self._synced_lsn, lsn)
 
-    def flush(self) -> None:
-        """Sync the log and close its files until their next use. Does nothing if it is closed.
+    def write_back(self) -> None:
+        """Make the confirmed records durable in the log's own files, and close those for now.
+
+        Does nothing if the log is closed.
 
         Raises:
             LogFailed: a write or fsync failed, now or earlier.
         """
         self._fail_stop.check()
-        if self._segment is not None:
-            self.sync()
-            self._segment.close()
-            self.release_files()
+        if (segment := self._segment) is None:
+            return
+        lsn, epoch = self._confirmed
+        if lsn > self._flushed_lsn:
+            self._write_staged(segment, lsn)
+            with self._fail_stop:
+                segment.sync()
+                if self.on_synced is not None:
+                    self.on_synced(lsn, epoch)
+            self._flushed_lsn = lsn
+        segment.close()
+        self.release_files()
+
+    def free_written(self) -> None:
+        """Free the staged records that `write_back` has written. Call it where they are staged."""
+        if self._segment is not None and (staged := self._reader.staged) is not None:
+            base_lsn, at, data = staged
+            rest = data[self._segment.position - at :]
+            self._reader.staged = (base_lsn, self._segment.position, rest) if rest else None
 
     def sync(self) -> None:
         """Make all records durable in the log's own files.
@@ -330,7 +388,7 @@ class Log(ReadableLog):
             raise self._fail_stop.fail(error) from error
         if self.on_synced is not None:
             with self._fail_stop:
-                self.on_synced(end_lsn)
+                self.on_synced(end_lsn, self.last_epoch())
         self._synced_lsn = self._flushed_lsn = end_lsn
 
     def drop_before(self, lsn: int) -> None:
@@ -525,7 +583,8 @@ class Log(ReadableLog):
         segment, self._segment = self._segment, None
         try:
             if segment is not None and self.failed is None:
-                self._write_staged(segment)
+                self._write_staged(segment, self.end_lsn)
+                self._reader.staged = None
                 if self._tail_repair is not None and self._tail_repair[0] is self._reader.view:
                     self._tail_repair[1]()
                 with self._fail_stop:
@@ -592,6 +651,7 @@ class Log(ReadableLog):
         segment.close()
         self._segment = None
         self._synced_lsn = self._flushed_lsn = min(self._flushed_lsn, view.tail.lsn)
+        self._confirmed = (0, 0)
         self._last_epoch = None
         index = view.segments[-1].index
         assert index is not None
@@ -630,11 +690,13 @@ class Log(ReadableLog):
         self._last_epoch = records[-1].epoch
         self._show(View(reader.view.segments, tail, reader.view.cuts))
 
-    def _write_staged(self, segment: SegmentWriter) -> None:
+    def _write_staged(self, segment: SegmentWriter, stop_lsn: int) -> None:
+        """Write the staged records below `stop_lsn` that the file lacks."""
         if (staged := self._reader.staged) is not None:
-            with self._fail_stop:
-                segment.write([bytes(staged[2])], len(staged[2]))
-            self._reader.staged = None
+            base_lsn, at, data = staged
+            if raw := bytes(data[segment.position - at : file_position(base_lsn, stop_lsn) - at]):
+                with self._fail_stop:
+                    segment.write([raw], len(raw))
 
     def _copy_piece(self, raw: bytes, records: Sequence[Record], first: int) -> int:
         """Write as many records from index `first` as fit in one write; return the next index.
@@ -678,13 +740,21 @@ class Log(ReadableLog):
             DiskFull: the current segment stays in use.
         """
         self._seal(sealed)
+        self._follow(sealed, ())
+        return self._writer()
+
+    def _follow(self, sealed: SegmentWriter, drafts: Sequence[Draft]) -> list[Record]:
+        """Create the segment that follows a durable one, with its first records."""
         start = self._reader.tail
-        create_segment(self.disk, self.directory, SegmentHeader(self.log_id, start))
-        self._index = SparseIndex(start.lsn, self.options.index_interval_bytes)
+        buffers, records, tail = encode_group(drafts, start, self._synced_lsn)
+        header = SegmentHeader(self.log_id, start)
+        create_segment(self.disk, self.directory, header, b"".join(buffers))
+        self._index = SparseIndex(start.lsn, self.options.index_interval_bytes).extend(records)
         self._reader.add_segment(Segment(start, self._index))
+        self._show(View(self._reader.view.segments, tail, self._reader.view.cuts))
         self._segment = self._open_segment(start.lsn)
         sealed.close()
-        return self._segment
+        return records
 
     def _seal(self, segment: SegmentWriter) -> None:
         """Cut preallocated space off the last segment, sync it, and write its index file."""
@@ -711,5 +781,6 @@ class Log(ReadableLog):
         if self._segment is None:
             raise LogClosed(f"log {self.directory} is closed or read-only")
         if self._reader.staged is not None:
-            self._write_staged(self._segment)
+            self._write_staged(self._segment, self.end_lsn)
+            self._reader.staged = None
         return self._segment

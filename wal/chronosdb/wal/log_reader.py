@@ -79,7 +79,7 @@ class LogReader:
         return self.view.tail
 
     def add_segment(self, segment: Segment) -> None:
-        """Add a new last segment. The previous segment's index file must be on disk."""
+        """Add a new last segment. The previous segment's index is then read from disk, or rebuilt."""
         *older, sealed = self.view.segments
         assert segment.start == self.tail
         self.view = View((*older, Segment(sealed.start, None), segment), self.tail, self.view.cuts)

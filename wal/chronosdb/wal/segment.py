@@ -97,8 +97,8 @@ def file_position(base_lsn: int, lsn: int) -> int:
     return SEGMENT_HEADER_BYTES + lsn - base_lsn
 
 
-def create_segment(disk: Disk, directory: str, header: SegmentHeader) -> None:
-    """Create an empty segment atomically and durably.
+def create_segment(disk: Disk, directory: str, header: SegmentHeader, raw: bytes = b"") -> None:
+    """Create a segment atomically and durably, with the encoded records `raw`.
 
     Raises:
         DiskFull: nothing changed.
@@ -106,4 +106,4 @@ def create_segment(disk: Disk, directory: str, header: SegmentHeader) -> None:
     """
     path = layout.segment_path(directory, header.start.lsn)
     assert not disk.exists(path), f"{path} exists"
-    disk.write_file_atomic(path, header.encode())
+    disk.write_file_atomic(path, header.encode() + raw)

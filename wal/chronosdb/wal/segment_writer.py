@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import errno
+import sys
+from contextlib import closing, suppress
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.errors import DiskFull
@@ -17,6 +20,8 @@ _REWRITE_BYTES = 1 << 20
 #: Only writes up to this size are followed by zeros, which double the bytes written.
 _SMALL_WRITE_BYTES = 32 * 1024
 _ZEROS = memoryview(bytes(256 * 1024))
+#: The next allocation is due when a quarter of the last one is left, but at most this much.
+_LOW_BYTES = 256 * 1024
 
 
 def allocation(need: int, step: int, limit: int, spendable: int) -> int:
@@ -52,6 +57,7 @@ class SegmentWriter:
         "_size",
         "_step",
         "base_lsn",
+        "low_lsn",
     )
 
     def __init__(
@@ -70,6 +76,13 @@ class SegmentWriter:
         self._size = options.segment_bytes
         # False if the file system cannot preallocate; every group then checks free space.
         self._reserves = True
+        #: `allocate_ahead` is due when the log has reached this LSN.
+        self.low_lsn = sys.maxsize
+
+    @property
+    def position(self) -> int:
+        """The file position at which the written records end."""
+        return self._end
 
     @property
     def capacity(self) -> int:
@@ -98,8 +111,32 @@ class SegmentWriter:
         limit = self._size - self._allocated
         n = allocation(need, self._step, limit, spendable())
         self._reserves = self._reserves and self.opened().allocate(self._allocated, n)
-        self._allocated += n if self._reserves else need
+        self._note_allocated(n if self._reserves else need)
+
+    def allocate_ahead(self, nbytes: int, spendable: Callable[[], int]) -> None:
+        """Make the next allocation, of at least `nbytes`, if that is easy. Else `reserve` must.
+
+        Another thread may meanwhile write to the reserved space, and sync.
+        """
+        self.low_lsn = sys.maxsize
+        n = min(max(self._step, nbytes), self._size - self._allocated)
+        if not 0 < n <= spendable():
+            return
+        try:
+            file = self._open_file()  # A sync may close the shared descriptor.
+        except OSError as error:
+            if error.errno in {errno.EMFILE, errno.ENFILE}:
+                return
+            raise
+        with closing(file), suppress(DiskFull):
+            if file.allocate(self._allocated, n):
+                self._note_allocated(n)
+
+    def _note_allocated(self, nbytes: int) -> None:
+        self._allocated += nbytes
         self._step = min(2 * self._step, self._options.allocate_max_bytes)
+        if self._reserves:
+            self.low_lsn = self.reserved_lsn - min(nbytes // 4, _LOW_BYTES)
 
     def write(self, buffers: Sequence[bytes | memoryview], nbytes: int) -> None:
         """Append the buffers, `nbytes` in total, in one write.
@@ -115,7 +152,8 @@ class SegmentWriter:
             buffers, self._filled = [*buffers, zeros], end + len(zeros)
         self.opened().pwrite(buffers, self._end)
         self._end = end
-        self._allocated = max(self._allocated, self._end)
+        if end > self._allocated:  # noqa: PLR1730 - an assignment would race with `allocate_ahead`
+            self._allocated = end
 
     def sync(self) -> None:
         """Make all writes durable."""

@@ -161,7 +161,7 @@ class StandalonePartitions(PartitionManager):
             except LogCorrupt as error:
                 error.add_note(self._guard.remedy)
                 raise
-            replica.log.on_synced = synced.set
+            replica.log.on_synced = lambda lsn, _epoch: synced.set(lsn)
             await self._env.threads.run(synced.set, replica.log.end_lsn)
             partition = plan.serve(replica)
         await self.hooks.on_opened(partition)

@@ -13,7 +13,6 @@ import struct
 from collections.abc import Callable, Collection, Iterator
 from contextlib import suppress
 from enum import IntEnum
-from functools import partial
 from typing import Final
 
 from chronosdb.wal import Disk, DiskFull, Log, layout
@@ -153,10 +152,10 @@ class LogWatermarks:
         # Nothing recorded applies to a log that was replaced by an older one.
         self.lower(0 if self.is_ahead_of(last_epoch, log.end_lsn) else log.end_lsn)
         self.synced.set(log.end_lsn)
-        log.on_synced = partial(self._record_sync, log)
+        log.on_synced = self._record_sync
 
-    def _record_sync(self, log: Log, lsn: int) -> None:
-        self._epoch.set(log.last_epoch())
+    def _record_sync(self, lsn: int, epoch: int) -> None:
+        self._epoch.set(epoch)
         self.synced.set(lsn)
         self.record_committed()
 

@@ -12,12 +12,17 @@ K = TypeVar("K", bound=Hashable)
 
 
 class LogLock:
-    """A fair mutex that belongs to no task, so that one callback can take it and another free it."""
+    """A fair mutex that belongs to no task, so that one callback can take it and another free it.
+
+    A callback only stages records in memory. A task may use the log's files, and so takes `files` too.
+    """
 
     def __init__(self) -> None:
         #: A callback takes the free lock by setting this.
         self.is_held = False
         self._waiting = trio.lowlevel.ParkingLot()
+        #: Taken alone for work on the files during which records may be staged.
+        self.files = trio.Semaphore(1)
 
     def release(self) -> None:
         """Pass the lock to the task that has waited longest, or else free it."""
@@ -33,9 +38,14 @@ class LogLock:
             await self._waiting.park()
         else:
             self.is_held = True
-            await trio.lowlevel.cancel_shielded_checkpoint()
+        try:
+            await self.files.acquire()
+        except BaseException:
+            self.release()
+            raise
 
     async def __aexit__(self, *_: object) -> None:
+        self.files.release()
         self.release()
 
 

@@ -86,6 +86,11 @@ class CommitLoop:
         #: committed. Invariant: writers get no turn while there is any.
         self._jobs: deque[Callable[[], Awaitable[None]]] = deque()
         self._has_job = Signal()
+        #: Whether that task is to allocate space for the journal, while the turns go on.
+        self._must_allocate = False
+        #: The logs that will soon need more space.
+        self._running_low: dict[Log, LogLock] = {}
+        self._has_low_log = Signal()
 
     def use(self, journal: Journal, is_allowed: Callable[[], bool]) -> None:
         """Commit through `journal` whenever `is_allowed` returns True."""
@@ -106,6 +111,9 @@ class CommitLoop:
         if not self._unflushed:
             self._has_entries.set()
         self._unflushed[log] = lock
+        if log.is_running_low():
+            self._running_low[log] = lock
+            self._has_low_log.set()
 
     def void(self, directory: str) -> None:
         """Keep a replay from bringing back a log's discarded records; see `Journal.void`."""
@@ -137,6 +145,7 @@ class CommitLoop:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._run_jobs)
                 nursery.start_soon(self._keep_trimmed)
+                nursery.start_soon(self._keep_allocated)
                 await self._clock.drive(self._turn, self._wake)
         finally:
             await self._writer.wait_for_thread()  # It may still be using the logs.
@@ -201,6 +210,10 @@ class CommitLoop:
     async def _run_jobs(self) -> None:
         while True:
             await self._has_job.wait()
+            if self._must_allocate:
+                assert self._journal is not None
+                await self._threads.run(self._journal.allocate_ahead)
+                self._must_allocate = False
             while self._jobs and self._writer.phase is IDLE:
                 assert not self._staged
                 await self._jobs[0]()
@@ -222,6 +235,9 @@ class CommitLoop:
         self._closed = None if nbytes < JOURNAL_BYTES_MAX else Bypass.JOURNAL_FULL
         if self._closed is None and journal.is_low and trio.current_time() >= self._reserve_after_s:
             self._add_job(partial(self._reserve, journal))
+        elif self._closed is None and journal.is_running_low and not self._must_allocate:
+            self._must_allocate = True
+            self._has_job.set()
 
     async def _reserve(self, journal: Journal) -> None:
         try:
@@ -229,6 +245,18 @@ class CommitLoop:
         except DiskFull:
             self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
             self.free_space()
+
+    async def _keep_allocated(self) -> None:
+        """Give logs more space before a write group has to wait for it."""
+        while True:
+            await self._has_low_log.wait()
+            while self._running_low:
+                await self._allocate(*self._running_low.popitem())
+
+    async def _allocate(self, log: Log, lock: LogLock) -> None:
+        if lock.files.value and log.is_running_low():  # A busy log asks again with its next commit.
+            async with lock.files:
+                await self._threads.run(log.allocate_ahead)
 
     async def _keep_trimmed(self) -> None:
         while True:
@@ -282,10 +310,11 @@ class CommitLoop:
         self._unflushed = {}
 
     async def _flush(self) -> None:
-        """Sync logs one at a time, so that only one partition at a time waits for its fsync."""
+        """Sync logs one at a time, while their commits go on."""
         for log, lock in list(self._flushing.items()):
-            async with lock:
-                await self._threads.run(log.flush)
+            async with lock.files:
+                await self._threads.run(log.write_back)
+                log.free_written()
             del self._flushing[log]
 
     async def _between_turns(self, work: Callable[[], Awaitable[T]]) -> T:
