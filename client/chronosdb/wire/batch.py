@@ -52,9 +52,13 @@ _COUNT_BYTES: Final = 4
 #: Bytes of fixed columns per event: due 8, payload_len 4, meta_len 4, key_len 2, id_len 1, flags 1.
 _ROW_BYTES: Final = 20
 _EXPIRY_BYTES: Final = 8
-#: The count and the fixed columns of a batch of one event, and only its four lengths.
+#: The count and the fixed columns of a batch of one event.
 HEAD_OF_ONE: Final = struct.Struct("<IqIIHBB")
-_LENGTHS: Final = struct.Struct("<12xIIHB")
+_ONE_HEAD_BYTES: Final = HEAD_OF_ONE.size
+#: The columns that such batches share: each possible byte, and the length of a missing field.
+_BYTE_COLUMNS: Final = [memoryview(bytes([value])) for value in range(256)]
+_NO_META: Final = memoryview(bytes(4)).cast("I")
+_NO_KEY: Final = memoryview(bytes(2)).cast("H")
 _ID_LENGTHS: Final = bytes(range(1, MAX_MESSAGE_ID_BYTES + 1))
 #: Most significant bytes that prove a time to be between 0 and MAX_TIME_MS.
 _USUAL_TIMES: Final = bytes(range(MAX_TIME_MS >> 56))
@@ -176,6 +180,14 @@ class EventBatch:
         """Parse the encoded batch `blob`; raise ProtocolError if its lengths are inconsistent."""
         view = memoryview(blob)
         self.blob = view
+        end = (len(view) >= _ONE_HEAD_BYTES and self._parse_one(view)) or self._parse(view)
+        if end != len(view):
+            raise ProtocolError(
+                f"malformed batch: its field lengths add up to {end} bytes, but it has {len(view)}"
+            )
+
+    def _parse(self, view: memoryview) -> int:
+        """Locate the columns, ids and bodies, and return the size that the lengths add up to."""
         self.count = n = int.from_bytes(view[:_COUNT_BYTES], "little")
         fixed_end = _COUNT_BYTES + n * _ROW_BYTES
         if not 1 <= n <= MAX_BATCH_EVENTS or fixed_end > len(view):
@@ -192,28 +204,6 @@ class EventBatch:
         self._body_ends: list[int] | None = None
         #: The length columns of the bodies. Optional columns are omitted if all zero.
         self._body_columns: list[Iterable[int]] = [self.payload_len]
-        end = self._measure_one() if n == 1 and view[fixed_end - 1] <= RELATIVE else self._measure()
-        if end != len(view):
-            raise ProtocolError(
-                f"malformed batch: its field lengths add up to {end} bytes, but it has {len(view)}"
-            )
-
-    def _measure_one(self) -> int:
-        """Do the work of `_measure` for a single event without an expiry."""
-        lengths: tuple[int, ...] = _LENGTHS.unpack_from(self.blob)
-        self._payload_bytes, meta_len, key_len, id_len = lengths
-        self.has_targeted, self.expiry_len = False, b""
-        self._id_size: int = id_len
-        self._bodies_at: int = self._ids_at + id_len
-        if key_len or meta_len:
-            self._body_columns += (self.key_len, self.meta_len)
-        end: int = self._bodies_at + key_len + meta_len + self._payload_bytes
-        self._id_ends, self._body_ends = [self._ids_at, self._bodies_at], [self._bodies_at, end]
-        return end
-
-    def _measure(self) -> int:
-        """Locate the ids and bodies, and return the size that the length columns add up to."""
-        n, fixed_end = self.count, self._ids_at
         flags = bytes(self.flags)
         #: Whether any event has the TARGETED flag, which is the high bit.
         self.has_targeted = not flags.isascii()
@@ -230,6 +220,33 @@ class EventBatch:
             if bytes(column).count(0) != memoryview(column).nbytes:
                 self._body_columns.append(column)
                 end += sum(column)
+        return end
+
+    def _parse_one(self, view: memoryview) -> int:
+        """Do the same for a single event without an expiry. Return 0 for any other batch."""
+        head: tuple[int, ...] = HEAD_OF_ONE.unpack_from(view)
+        count, _, payload_len, meta_len, key_len, id_len, flags = head
+        if count != 1 or flags > RELATIVE:
+            return 0
+        self.count = 1
+        self.due = view[4:12].cast("q")
+        self.payload_len = view[12:16].cast("I")
+        self.meta_len = view[16:20].cast("I") if meta_len else _NO_META
+        self.key_len = view[20:22].cast("H") if key_len else _NO_KEY
+        self.id_len = _BYTE_COLUMNS[id_len]
+        self.flags = _BYTE_COLUMNS[flags]
+        self.has_targeted = False
+        self.expiry_len = b""
+        self._body_columns = [self.payload_len]
+        if key_len or meta_len:
+            self._body_columns += (self.key_len, self.meta_len)
+        self._payload_bytes = payload_len
+        self._id_size = id_len
+        self._ids_at = _ONE_HEAD_BYTES
+        self._bodies_at = body_at = _ONE_HEAD_BYTES + id_len
+        end = body_at + key_len + meta_len + payload_len
+        self._id_ends = [_ONE_HEAD_BYTES, body_at]
+        self._body_ends = [body_at, end]
         return end
 
     def check_limits(self, key_bytes: int = MAX_KEY_BYTES) -> None:

@@ -544,9 +544,14 @@ class GroupQueue:
         return self._cursor.lag(end) - self._aside.count
 
     def _has_fresh(self, end: int) -> bool:
-        return self._fresh < end and self._ahead.next_gap(self._fresh, end) is not None
+        return self._fresh < end and (
+            not self._ahead.count or self._ahead.next_gap(self._fresh, end) is not None
+        )
 
     def _take_fresh(self, limit: int, end: int) -> list[Run]:
+        if not self._ahead.count and (stop := min(end, self._fresh + limit)) > self._fresh:
+            start, self._fresh = self._fresh, stop
+            return [(start, stop)]
         taken = []
         while (
             limit > 0

@@ -100,7 +100,7 @@ class Level:
         The contents are a buffer of timers, and the finer level nested in the slot (or None).
         """
         self.occupied &= ~(1 << slot)
-        return self._tails.pop(slot, bytearray()), self._rings.pop(slot, None)
+        return self._tails.pop(slot, None) or bytearray(), self._rings.pop(slot, None)
 
     def count_into(self, counts: list[int], edges_ms: Sequence[int], start_ms: int) -> None:
         """Add this level's timers to `counts`, a histogram of due times.

@@ -23,7 +23,6 @@ if TYPE_CHECKING:
 VERSION: Final = 1
 OFFSET_MAX: Final = (1 << 63) - 1
 
-_INT64: Final = np.dtype(np.int64)
 _HEADER: Final = struct.Struct("<BI")
 # Overhead per bitmap container: its header and tree node.
 _CONTAINER_BYTES: Final = 64
@@ -82,9 +81,8 @@ class PendingSet:
 
     def add_many(self, offsets: NDArray[np.int64]) -> None:
         """Add offsets, ignoring those already present."""
-        assert offsets.dtype == _INT64
         if len(offsets) <= _FEW:
-            for offset in array("Q", offsets.tobytes()):
+            for offset in offsets.tolist():
                 self._bitmap.add(offset)
         else:
             self._bitmap |= _bitmap_of(offsets)
@@ -92,14 +90,14 @@ class PendingSet:
     def discard_many(self, offsets: NDArray[np.int64]) -> int:
         """Remove offsets, and return how many of them were present."""
         bitmap, count = self._bitmap, 0
-        assert offsets.dtype == _INT64
         if len(offsets) > _FEW:
             count = len(bitmap)
             bitmap -= _bitmap_of(offsets)
             return count - len(bitmap)
-        for offset in array("Q", offsets.tobytes()):
-            count += offset in bitmap
-            bitmap.discard(offset)
+        for offset in offsets.tolist():
+            if offset >= 0 and offset in bitmap:
+                bitmap.remove(offset)
+                count += 1
         return count
 
     def add_all(self, others: PendingSet) -> None:
@@ -116,10 +114,9 @@ class PendingSet:
 
     def filter(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_] | None:
         """Return a mask of the `offsets` that are in the set, or None if all of them are."""
-        assert offsets.dtype == _INT64
         if len(offsets) <= _FEW:
-            present = list(map(self._bitmap.__contains__, array("Q", offsets.tobytes())))
-            return None if all(present) else np.array(present)
+            present = [offset >= 0 and offset in self._bitmap for offset in offsets.tolist()]
+            return np.array(present) if False in present else None
         requested = _bitmap_of(offsets)
         found = self._bitmap & requested
         if len(found) == len(requested):

@@ -30,6 +30,9 @@ def in_order(due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> Timers:
 
 
 def _columns(timers: list[tuple[int, int]]) -> Timers:
+    if len(timers) == 1:
+        pair = np.array(timers[0], EMPTY.dtype)
+        return pair[:1], pair[1:]
     due_ms, keys = zip(*timers)  # noqa: B905 - all are pairs
     return np.array(due_ms, np.int64), np.array(keys, np.int64)
 

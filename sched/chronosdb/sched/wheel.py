@@ -114,6 +114,9 @@ class Wheel:
 
     def insert(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         """Add timers in any order. Overdue ones are returned by the next `expire`."""
+        if len(due_ms) == len(keys) == 1:
+            self._insert_few([(due_ms.item(), keys.item())])
+            return
         assert due_ms.dtype == keys.dtype == np.int64
         assert due_ms.shape == keys.shape == (len(due_ms),)
         first_ms = int(due_ms.min()) if _BUFFER_MIN <= len(due_ms) < _BUFFER_MAX else 0
@@ -137,7 +140,8 @@ class Wheel:
         """
         assert 0 <= now_ms <= TIME_MAX_MS
         assert limit > 0
-        self._flush(now_ms)
+        if self._buffer_ms is not None:
+            self._flush(now_ms)
         # Ready timers precede all others: if they are not due at `now_ms`, no timer is.
         self._turn(now_ms, limit - self._ready.count)
         return self._ready.pop(now_ms, limit)
@@ -153,7 +157,7 @@ class Wheel:
             return ready_ms
         if not self._wakeup_ms:
             level, slot, start_ms = self._first_slot()
-            self._wakeup_ms = level.earliest_ms(slot, _CASCADE_AHEAD) or start_ms
+            self._wakeup_ms = (level.shift and level.earliest_ms(slot, _CASCADE_AHEAD)) or start_ms
         return self._wakeup_ms if ready_ms is None else min(self._wakeup_ms, ready_ms)
 
     def cut(self, keep: int) -> int:
@@ -216,7 +220,7 @@ class Wheel:
             level = self._levels[((due ^ self.time_ms).bit_length() - 1) // self._bits]
             level.append((due >> level.shift) % self._slots, _TIMER.pack(due, key))
             self._held += 1
-            self._wakeup_ms = min(self._wakeup_ms, due)
+            self._wakeup_ms = due if self._held == 1 else min(self._wakeup_ms, due)
         if late:
             self._ready.push_few(late)
 
@@ -249,6 +253,8 @@ class Wheel:
         while wanted > 0 and self.time_ms < now_ms:
             first = self._first_slot() if self._held else None
             if first is None or first[2] > now_ms:
+                if first is not None and not first[0].shift:
+                    self._wakeup_ms = first[2]
                 self.time_ms = now_ms
                 break
             level, slot, start_ms = first

@@ -34,7 +34,10 @@ class Draft(Struct, frozen=True, gc=False):
     @property
     def nbytes(self) -> int:
         """The encoded size, including the header."""
-        return HEADER_BYTES + sum(map(len, self.body))
+        nbytes = HEADER_BYTES
+        for buffer in self.body:
+            nbytes += len(buffer)
+        return nbytes
 
 
 class Point(Struct, frozen=True, gc=False):

@@ -462,19 +462,14 @@ class Group:
     def _settle(
         self, runs: Sequence[Run], reason: SettleReason, outcome: Outcome, *, awaited: bool = True
     ) -> None:
-        def settled(error: ChronosError | None) -> None:
-            if error is None:
-                self._commit(runs)
-            outcome(error)
-
         proposal = self.settling.get(reason)
         if proposal is None or not proposal.open:
-            proposal = SettleProposal(self.name, self.saved, reason)
+            proposal = SettleProposal(self.name, self.saved, reason, self._commit)
             self.host.committer.submit(proposal, awaited=awaited)
             self.settling[reason] = proposal
         elif awaited:
             self.host.committer.hurry()
-        proposal.add(runs, settled)
+        proposal.add(runs, outcome)
 
     def _commit(self, runs: Iterable[Run]) -> None:
         for start, stop in runs:

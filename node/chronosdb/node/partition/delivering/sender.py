@@ -6,7 +6,6 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from operator import attrgetter
 from typing import Final
 
 from msgspec.structs import replace
@@ -42,8 +41,6 @@ _GAPS_PER_TURN: Final = 512
 #: A group that has passed over this many events, a few at a time, sweeps the next ones together.
 _SWEEP_AFTER: Final = 16
 _SWEEP_EVENTS: Final = 1024
-_start_of: Final = attrgetter("start")
-_stop_of: Final = attrgetter("stop")
 
 
 class Sender:
@@ -90,7 +87,7 @@ class Sender:
             grants = group.queue.take(
                 member.id, limit, end, now_ms, buffered=member.cooperative, lease_ms=lease_ms
             )
-            upto = sum(map(_stop_of, grants)) - sum(map(_start_of, grants))
+            upto = sum([stop - start for start, stop, _ in grants])
             if (loaded := group.reader.find(grants, end)) is None:
                 group.queue.undo_take(grants, 0, now_ms)
                 return False

@@ -8,7 +8,6 @@ due.
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from operator import attrgetter
 from typing import Final
 
 import numpy as np
@@ -27,7 +26,6 @@ from chronosdb.wal import WalError
 _WINDOW_MIN: Final = 1024
 #: A backlog whose deliveries come from more cached records than this is faster from the index.
 _SCATTERED: Final = 64
-_run_of: Final = attrgetter("start", "stop")
 
 #: Runs a read in a task, and has `find` called again afterwards.
 Spawn = Callable[[Callable[[], Awaitable[None]]], None]
@@ -105,7 +103,7 @@ class GroupReader:
         return [grant for grant in grants if grant.attempt > 1] if grants[0].attempt > 1 else []
 
     def _cached(self, grants: Sequence[Grant]) -> Loaded | None:
-        due = self._fetcher.cached.fired(list(map(_run_of, grants)))
+        due = self._fetcher.cached.fired([grant[:2] for grant in grants])
         slices = self._prefetcher.slices(due) if len(due.offsets) else []
         return Loaded(due, slices) if slices else None
 

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Final, NamedTuple
+from collections.abc import Iterator, Sequence
+from typing import Final
 
 import numpy as np
+from msgspec import Struct
 from numpy.typing import NDArray
 
 Int64s = NDArray[np.int64]
@@ -13,12 +14,15 @@ Int64s = NDArray[np.int64]
 FEW: Final = 8
 
 
-class Due(NamedTuple):
+class Due(Struct, frozen=True, gc=False):
     """A batch of timers, as two parallel arrays: due times and event offsets."""
 
     #: Epoch milliseconds.
     due_ms: Int64s
     offsets: Int64s
+
+    def __iter__(self) -> Iterator[Int64s]:
+        return iter((self.due_ms, self.offsets))
 
     @property
     def size(self) -> int:

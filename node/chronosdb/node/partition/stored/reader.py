@@ -173,7 +173,7 @@ class RecordCache:
         if (start := value.start) in entries:
             return
         if isinstance(value, Fired):
-            due_ms, offsets = value.due
+            due_ms, offsets = value.due.due_ms, value.due.offsets
             stop = start + len(offsets)
             entry = _Entry(cache_key, start, stop, value.fired_ms, nbytes, offsets, due_ms)
         else:
@@ -184,7 +184,11 @@ class RecordCache:
                 cache_key, start, start + batch.count, value.published_ms, nbytes, content
             )
         self._entries[id(entry)] = entries[start] = entry
-        insort(starts, start)
+        # Records mostly come and go in order, and a search would touch a dozen cold objects.
+        if starts and start < starts[-1]:
+            insort(starts, start)
+        else:
+            starts.append(start)
         self._size += nbytes
         if self._size + self.lent > self._limit:
             self._evict()
@@ -208,7 +212,8 @@ class RecordCache:
         while self._size + self.lent > self._limit and len(self._entries) > 1:
             _, entry = self._entries.popitem(last=False)
             starts, entries = self._shelves[entry.cache_key]
-            del starts[bisect_left(starts, entry.start)], entries[entry.start]
+            del starts[0 if starts[0] == entry.start else bisect_left(starts, entry.start)]
+            del entries[entry.start]
             self._size -= entry.nbytes
 
 

@@ -131,7 +131,7 @@ def search(
 ) -> dict[bytes, int]:
     """Return the highest offset of each id that is in any table, given with its filter."""
     digests = list(map(xxh3_128_digest, ids))
-    probes = list((_probe_few if len(ids) <= _FEW else _probe_many)(tables, digests))
+    probes = _probe_few(tables, digests) if len(ids) <= _FEW else list(_probe_many(tables, digests))
     found: dict[bytes, int] = {}
     if not probes:
         return found
@@ -177,18 +177,19 @@ def sorted_unique(entries: Entries) -> Entries:
 
 def _probe_few(
     tables: Iterable[tuple[Table, Words]], digests: Sequence[bytes]
-) -> Iterator[tuple[Table, int]]:
-    """Yield (table, index of a digest) wherever the table's filter admits the digest."""
-    for i, (top, *parts) in enumerate(map(_DIGEST.unpack, digests)):
-        masks = [_BITS[part & 4095] for part in parts]
-        first = masks[0]
+) -> list[tuple[Table, int]]:
+    """List (table, index of a digest) wherever the table's filter admits the digest."""
+    probes = []
+    for i, digest in enumerate(digests):
+        parts = _DIGEST.unpack(digest)
+        first = _BITS[parts[1] & 4095]
         for table, words in tables:
-            line = top * len(words) >> 32
-            if (
-                words.item(line, 0) & first == first
-                and list(map(and_, words[line].tolist(), masks)) == masks
-            ):
-                yield table, i
+            line = parts[0] * len(words) >> 32
+            if words.item(line, 0) & first == first:
+                masks = [_BITS[part & 4095] for part in parts[1:]]
+                if list(map(and_, words[line].tolist(), masks)) == masks:
+                    probes.append((table, i))
+    return probes
 
 
 def _probe_many(

@@ -94,10 +94,45 @@ V = TypeVar("V", bound=View)
 class PartitionState:
     """A partition's state, computed from its log up to `applied_lsn`."""
 
-    #: `Clock.retention_ms` at the last `observe_time`. Ids are deleted by this time at most.
-    retention_ms = 2**63
-    #: The log's start when a checkpoint last dropped the due times of deleted events.
-    _swept_lsn = 0
+    # With 30 attributes or more, each instance would get a slow dict of its own.
+    __slots__ = (
+        "__weakref__",
+        "_applied_offset",
+        "_dedup_expiry",
+        "_dedup_memory",
+        "_log",
+        "_log_id",
+        "_store",
+        "_swept_lsn",
+        "_views",
+        "_watch",
+        "_window_ms",
+        "age",
+        "applied_lsn",
+        "applied_ms",
+        "carried",
+        "dedup",
+        "deleted_below",
+        "epoch",
+        "epochs",
+        "erasures",
+        "groups",
+        "index",
+        "is_rebuilt",
+        "kept",
+        "keys",
+        "moved_lsn",
+        "outbox",
+        "outcomes",
+        "producers",
+        "receipts",
+        "retention_ms",
+        "rewritten_lsn",
+        "saved_lsn",
+        "timers",
+        "times",
+        "trimmed_position",
+    )
 
     def __init__(
         self,
@@ -109,6 +144,10 @@ class PartitionState:
         *,
         watch: DiskWatch | None = None,
     ) -> None:
+        #: `Clock.retention_ms` at the last `observe_time`. Ids are deleted by this time at most.
+        self.retention_ms = 2**63
+        #: The log's start when a checkpoint last dropped the due times of deleted events.
+        self._swept_lsn = 0
         self._log = log
         self._log_id = log_id
         self._store = store

@@ -206,7 +206,7 @@ class Timers(View):
                 self.horizon_ms = edge_ms
 
     def expire(self, now_ms: int, limit: int) -> Due:
-        """Take at most `limit` timers due at `now_ms` out of the wheel; the caller fires them."""
+        """Take at most `limit` timers due at `now_ms` out of the wheel, in the order to fire them."""
         assert not self._incoming
         if now_ms < self.wheel.time_ms:
             self._keep_share(now_ms)
@@ -220,7 +220,7 @@ class Timers(View):
             while self._is_past_horizon(now_ms) and (left := limit - sum(d.size for d in taken)):
                 self._load_at_once(taken)
                 taken.append(Due(*self.wheel.expire(now_ms, left)))
-            due = joined(taken)
+            due = joined(taken).ordered()
         before_ms, count = self.caught_up_ms, len(due.offsets)
         if count < limit:
             self.caught_up_ms = now_ms

@@ -115,8 +115,42 @@ class CommitOptions:
 class Committer:
     """Writes one partition's log."""
 
-    #: Returns the cluster's feature level, once this node leads the partition.
-    feature_level: Callable[[], int] = int
+    # With 30 attributes or more, each instance would get a slow dict of its own.
+    __slots__ = (
+        "__weakref__",
+        "_answers",
+        "_checkpointer",
+        "_counters",
+        "_cycle",
+        "_deferred",
+        "_drop",
+        "_env",
+        "_events",
+        "_job",
+        "_limits",
+        "_loader",
+        "_lock",
+        "_log",
+        "_loop",
+        "_options",
+        "_paused",
+        "_queue",
+        "_refusal",
+        "_replication",
+        "_state",
+        "_stopping",
+        "_wake",
+        "_window_check_ms",
+        "_window_checked_ms",
+        "_writer",
+        "_written",
+        "end_offset",
+        "end_position",
+        "feature_level",
+        "listeners",
+        "on_fired",
+        "stamper",
+    )
 
     def __init__(
         self,
@@ -134,6 +168,8 @@ class Committer:
         replication: Replication | None = None,
     ) -> None:
         self._env = env
+        #: Returns the cluster's feature level, once this node leads the partition.
+        self.feature_level: Callable[[], int] = int
         #: None on a standalone node.
         self._replication = replication
         self._loop = loop

@@ -143,9 +143,10 @@ class Counters:
         """Count the events of a sent frame, and record how late the first-time deliveries were."""
         self.delivered += len(due_ms)
         if len(due_ms) <= FEW:
-            for attempt, one_ms in zip(frame.attempts.cast("H"), due_ms.tolist(), strict=True):
-                if attempt == 1:
-                    self.lateness_ms.add(frame.sent_ms - one_ms)
+            attempts = frame.attempts.cast("H")
+            for i in range(len(attempts)):
+                if attempts[i] == 1:
+                    self.lateness_ms.add(frame.sent_ms - due_ms.item(i))
             return
         first = np.frombuffer(frame.attempts, np.uint16) == 1
         self.lateness_ms.add_many(frame.sent_ms - (due_ms if first.all() else due_ms[first]))

@@ -88,9 +88,8 @@ class Decisions(Struct):
         staging, drafts, expired = self.staging, self.drafts, self.expired
         fired = staging.remaining(expired) if staging.withdrawn else expired
         if staging.due:
-            fired = joined([fired, *staging.due])
+            fired = joined([fired, *staging.due]).ordered()
         if len(fired.offsets):
-            fired = fired.ordered()
             drafts.append(records.fire(fired, staging.now_ms, staging.epoch))
         merged, published = drafts, staging.published
         if len(published) > 1:

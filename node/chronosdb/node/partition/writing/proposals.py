@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from functools import cached_property
-from itertools import compress, count
-from operator import attrgetter
+from itertools import compress
 from typing import Final
 
 import numpy as np
@@ -29,15 +28,12 @@ from chronosdb.wire.single import SingleEvent, join_events
 
 #: Approximate bytes of a record besides its body.
 _OVERHEAD: Final = 128
-#: A SETTLE record takes more acks until it has this many runs.
+#: A SETTLE record takes more acks until it has this many runs and callbacks.
 _JOINED_RUNS: Final = 4096
 #: Bytes of conflicting ids listed in an error. As text they may be three times as long.
 _NAMED_BYTES: Final = 16 * 1024
 #: An incarnation that is further ahead than this is from a deleted topic and a wrong clock.
 _INCARNATION_LEAD_MS: Final = 1000
-
-_events_of: Final = attrgetter("events")
-_id_of: Final = attrgetter("message_id")
 
 #: Receives the error, or None once the write is durable.
 Outcome = Callable[[ChronosError | None], None]
@@ -95,15 +91,19 @@ class PublishProposal:
         Return None if an id is not new. After that or an error nothing is staged, and the requests
         must be decided one by one, because their outcomes may differ.
         """
-        events = list(map(_events_of, singles))
-        ids, start = list(map(_id_of, events)), staging.next_offset
-        offsets = dict(zip(ids, count(start)))
-        if len(offsets) < len(ids) or staging.find(ids) is not None:
+        events: list[SingleEvent] = []
+        offsets: dict[bytes, int] = {}
+        start = offset = staging.next_offset
+        for single in singles:
+            assert type(single.events) is SingleEvent
+            events.append(single.events)
+            offsets[single.events.message_id] = offset
+            single._placement = Placement(offset)  # noqa: SLF001 - an instance of this class
+            offset += 1
+        if len(offsets) < len(events) or staging.find([*offsets]) is not None:
             return None
         batch = join_events(events, staging.now_ms)
         staging.add(Stored(batch, start, staging.now_ms), offsets)
-        for offset, single in enumerate(singles, start):
-            single._placement = Placement(offset)  # noqa: SLF001 - an instance of this class
         return records.publish(batch, staging.now_ms, staging.epoch)
 
     def decide(self, staging: Staging) -> Draft | None:
@@ -222,23 +222,30 @@ class SettleProposal:
     exclusive = False
     acks = Acks.QUORUM
 
-    def __init__(self, group: str, state: GroupState, reason: SettleReason) -> None:
+    def __init__(
+        self,
+        group: str,
+        state: GroupState,
+        reason: SettleReason,
+        on_committed: Callable[[Sequence[Run]], None] | None = None,
+    ) -> None:
+        """`on_committed` gets all runs, before any outcome is reported."""
+        self._on_committed = on_committed
         self._group = group
         self._state = state
         self._reason = reason
-        self._runs = RunSet()
+        self._runs: list[Run] = []
         self._outcomes: list[Outcome] = []
-        self._joined = 0
         self._decided = False
 
     @property
     def nbytes(self) -> int:
-        return _OVERHEAD + 16 * self._joined
+        return _OVERHEAD + 16 * len(self._runs)
 
     @property
     def open(self) -> bool:
         """Whether more acks can join this request: it is neither full nor being written yet."""
-        return not self._decided and self._joined < _JOINED_RUNS
+        return not self._decided and len(self._runs) + len(self._outcomes) < _JOINED_RUNS
 
     def add(self, runs: Iterable[Run], outcome: Outcome) -> None:
         """Add more acknowledged ranges of events to this queued proposal.
@@ -246,27 +253,37 @@ class SettleProposal:
         The `outcome` callback is called when the write succeeds or fails.
         """
         assert not self._decided
+        joined = self._runs
         for start, stop in runs:
-            self._runs.add(start, stop)
-            self._joined += 1
+            if joined and joined[-1][1] == start:
+                joined[-1] = joined[-1][0], stop
+            else:
+                joined.append((start, stop))
         self._outcomes.append(outcome)
 
     def decide(self, staging: Staging) -> Draft | None:
         self._decided = True
-        if not self._joined or not staging.is_current(self._group, self._state):
+        if len(self._runs) > 1:
+            self._runs = list(iter(RunSet(self._runs)))
+        if not self._runs or not staging.is_current(self._group, self._state):
             return None
         return records.settle(self._group, self._reason, self._runs, staging.now_ms, staging.epoch)
 
     def committed(self) -> None:
-        for outcome in self._outcomes:
-            outcome(None)
-        self._outcomes.clear()  # They refer to the group, which keeps its last proposal.
+        if self._on_committed is not None:
+            self._on_committed(self._runs)
+        self._report(None)
 
     def refused(self, error: ChronosError) -> None:
         self._decided = True  # An ack that joined now would never get its outcome.
+        self._report(error)
+
+    def _report(self, error: ChronosError | None) -> None:
         for outcome in self._outcomes:
             outcome(error)
+        # The callbacks refer to the group, which keeps its last proposal.
         self._outcomes.clear()
+        self._on_committed = None
 
 
 @dataclass(frozen=True, slots=True)
