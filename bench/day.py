@@ -18,9 +18,10 @@ from contextlib import (
 )
 from dataclasses import dataclass
 from itertools import count as numbers
-from itertools import takewhile
+from itertools import islice
 from math import inf
 from operator import sub
+from pathlib import Path
 from typing import Final, Protocol, TypeAlias
 
 import anyio
@@ -61,7 +62,31 @@ Serving: TypeAlias = Callable[
 
 
 class TooSlow(Exception):
-    """A run was given up, because its publish p99 could no longer stay within the bound."""
+    """A run was given up, because a p99 could no longer stay within the bound."""
+
+
+@dataclass
+class Bound:
+    """A bound on the p99 of a run. Each client process counts the misses in its own copy."""
+
+    ms: float
+    #: Earlier misses are part of the warm-up.
+    since_ms: int
+    misses_left: int
+    #: A file that tells the other processes that the bound is broken.
+    mark: Path
+
+    def note(self, began_ms: float) -> None:
+        """Count a wait that ends now."""
+        if self.since_ms <= began_ms < time.time() * 1000 - self.ms:
+            self.misses_left -= 1
+            if self.misses_left == -1:
+                self.mark.touch()
+
+    def until_broken(self, turns_ns: Iterator[int]) -> Iterator[int]:
+        """Yield the turns until a client has missed the bound too often."""
+        while not self.mark.exists() and (some := list(islice(turns_ns, 256))):
+            yield from some
 
 
 def measure(
@@ -69,12 +94,14 @@ def measure(
 ) -> Figures:
     """Run new servers at `rate` events a second. Raise TooSlow as soon as `bound_ms` is missed."""
     events = int(rate * (seconds + _WARM_MS / 1000)) + 1
-    with serving(lab, nodes) as (queue, cpu_s):
+    with serving(lab, nodes) as (queue, cpu_s), lab.home() as home:
         start_ms = now_ms() + START_MS
         warm_ms = start_ms + _WARM_MS
         end_ms = warm_ms + int(seconds * 1000)
-        consumer = lab.start(receive, queue, events, end_ms + _DELAYS_MS.stop + DELIVERY_TIMEOUT_MS)
-        producer = lab.start(publish, queue, events, start_ms, rate, bound_ms)
+        bound = Bound(bound_ms, warm_ms, events // 100, home / "broken")
+        until_ms = end_ms + _DELAYS_MS.stop + DELIVERY_TIMEOUT_MS
+        consumer = lab.start(receive, queue, events, until_ms, bound)
+        producer = lab.start(publish, queue, events, start_ms, rate, bound)
         wait([producer], (warm_ms - now_ms()) / 1000)
         before_s = cpu_s()
         wait([producer], (end_ms - now_ms()) / 1000)
@@ -114,35 +141,35 @@ def last_item() -> Item:
 
 
 async def publish(
-    queue: Queue, events: int, start_ms: int, rate: int, bound_ms: float = inf
+    queue: Queue, events: int, start_ms: int, rate: int, bound: Bound
 ) -> tuple[Singles, int]:
     """Publish on schedule, however slow the acks are; return the timings and how many failed.
 
-    Give up once a hundredth of `events` have taken longer than `bound_ms`, after the warm-up.
+    Give up once `bound` is broken.
     """
     singles = Singles()
     items = new_items()
-    failed = slow = 0
+    failed = 0
     turns_ns = (start_ms * 1_000_000 + turn * 10**9 // rate for turn in range(events))
     async with queue.publisher() as store:
 
         async def publish_one() -> None:
-            nonlocal failed, slow
+            nonlocal failed
             sent_ms = time.time() * 1000
             try:
                 await store(next(items))
             except ChronosError:
                 failed += 1
-            slow += start_ms + _WARM_MS < sent_ms < time.time() * 1000 - bound_ms
+            bound.note(sent_ms)
 
         # Enough callers that none waits for its turn until an ack takes a second.
-        await paced(publish_one, takewhile(lambda _: slow <= events / 100, turns_ns), rate, singles)
+        await paced(publish_one, bound.until_broken(turns_ns), rate, singles)
         if len(singles.scheduled_ns) < events:
             await store(last_item())
     return singles, failed
 
 
-async def receive(queue: Queue, events: int, until_ms: int) -> Receipts:
+async def receive(queue: Queue, events: int, until_ms: int, bound: Bound | None = None) -> Receipts:
     """Record deliveries until all `events` have arrived, or until `until_ms`."""
     receipts, seen = Receipts(), set[int]()
 
@@ -152,6 +179,8 @@ async def receive(queue: Queue, events: int, until_ms: int) -> Receipts:
         receipts.due_ms.append(due_ms)
         receipts.offsets.append(number)
         seen.add(number)
+        if bound is not None:
+            bound.note(due_ms)
         if len(seen) == events or number == _LAST:
             scope.cancel()
 

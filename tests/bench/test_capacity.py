@@ -1,8 +1,10 @@
 """The search for the highest rate that keeps the latency bound."""
 
+from dataclasses import replace
+
 import pytest
 
-from bench.day import TooSlow
+from bench.day import Bound, TooSlow
 from bench.errors import BenchError
 from bench.pieces.capacity import confirm
 
@@ -22,6 +24,16 @@ def server(limit, beyond):
 )
 def test_the_rate_falls_until_a_whole_run_keeps_the_bound(beyond):
     assert 875 <= confirm(server(1000, beyond), 3000)["events/s"] <= 1000
+
+
+def test_the_publisher_stops_once_the_consumer_has_broken_the_bound(tmp_path):
+    publisher = Bound(25, since_ms=1000, misses_left=1, mark=tmp_path / "broken")
+    consumer = replace(publisher)
+    consumer.note(999)
+    consumer.note(1000)
+    assert list(publisher.until_broken(iter(range(600)))) == list(range(600))
+    consumer.note(1000)
+    assert list(publisher.until_broken(iter(range(600)))) == []
 
 
 def test_a_lost_event_is_reported_and_not_retried():
