@@ -158,10 +158,9 @@ async def test_an_awaited_ack_is_committed_at_once(clock):
         assert fsyncs(node) == 1
 
 
-async def test_a_background_ack_shares_the_next_commit(clock):
+async def test_a_rare_background_ack_shares_the_next_commit(clock):
     async with topic_broker(clock) as (node, client):
         request = await post_background_ack(client, await delivered(node, client))
-        await node.wait(110)
         with trio.fail_after(0.001):
             await client.publish(event("next"))
             await client.reply(request)
@@ -176,9 +175,11 @@ async def test_a_background_ack_is_committed_alone_within_250_ms(clock):
         assert fsyncs(node) == 1
 
 
-async def test_a_background_ack_lets_a_publish_pass_but_no_other_write(clock):
+async def test_frequent_background_acks_let_a_publish_pass_but_no_other_write(clock):
     async with topic_broker(clock) as (node, client):
-        request = await post_background_ack(client, await delivered(node, client))
+        await post_background_ack(client, await delivered(node, client))
+        await client.publish(event("shares its commit"))
+        request = await post_background_ack(client, await client.next_event())
         await client.publish(event("passes"))
         [partition] = node.node.mode.partition_manager.open_partitions()
         assert partition.progress("g").lag == 4

@@ -72,8 +72,8 @@ _FIRE_SHARE: Final = 16 * 16
 _WINDOW_CHECK_MS: Final = 1000
 _WINDOW_CHECK_MAX_MS: Final = 60_000
 _FULL_DISK_PAUSE_S: Final = 0.1
-#: Acks that nobody awaits are collected for this long, and then join the next write group. After
-#: twice this time they get their own commit, at a tick that all partitions share.
+#: Acks that nobody awaits join the next write group; frequent ones are first collected for this long.
+#: After twice this time they get their own commit, at a tick that all partitions share.
 _LINGER_MS: Final = 100
 _LINGER_TICK_MS: Final = 50
 _acks_of: Final = attrgetter("acks")
@@ -255,7 +255,7 @@ class Committer:
             if self._queue.add(proposal) and self._cycle.phase is IDLE:
                 self._loop.writers.soon(self._turn)
         else:
-            self._queue.linger(proposal, self._env.clock.now_ms() + _LINGER_MS)
+            self._queue.linger(proposal, self._env.clock.now_ms(), _LINGER_MS)
             self._loop.chores.after(2 * _LINGER_MS, self.hurry, _LINGER_TICK_MS)
         self._answers.owed.add(id(proposal))
 

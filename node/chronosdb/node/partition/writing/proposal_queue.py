@@ -26,8 +26,9 @@ class ProposalQueue:
         self._nbytes = 0
         #: Requests that nobody awaits. They are not in the queue until `end_linger`.
         self._lingering: list[Proposal] = []
-        #: When the first of them has waited long enough.
+        #: When they have waited long enough, and when the first of them arrived.
         self.linger_ends_ms = inf
+        self._lingered_ms = -inf
 
     def add(self, proposal: Proposal) -> bool:
         """Queue a proposal, and return whether it is the only one.
@@ -41,10 +42,13 @@ class ProposalQueue:
         self.waiting.append(proposal)
         return len(self.waiting) == 1
 
-    def linger(self, proposal: Proposal, until_ms: int) -> None:
-        """Hold a request back, so that more acks can join it."""
+    def linger(self, proposal: Proposal, now_ms: int, linger_ms: int) -> None:
+        """Hold a request back, so that more acks can join it, unless acks are too rare for that."""
+        if not self._lingering:
+            is_rare = now_ms - self._lingered_ms > 2 * linger_ms
+            self.linger_ends_ms = now_ms if is_rare else now_ms + linger_ms
+            self._lingered_ms = now_ms
         self._lingering.append(proposal)
-        self.linger_ends_ms = min(self.linger_ends_ms, until_ms)
 
     def end_linger(self) -> bool:
         """Queue the requests that were held back, and return whether there were any."""
