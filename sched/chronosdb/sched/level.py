@@ -102,6 +102,13 @@ class Level:
         self.occupied &= ~(1 << slot)
         return self._tails.pop(slot, None) or bytearray(), self._rings.pop(slot, None)
 
+    def pop_single(self, slot: int) -> bytes | None:
+        """Empty an occupied slot and return its timer, if it has only one."""
+        if slot in self._rings or len(self._tails[slot]) != TIMER_BYTES:
+            return None
+        self.occupied ^= 1 << slot
+        return bytes(self._tails.pop(slot))
+
     def count_into(self, counts: list[int], edges_ms: Sequence[int], start_ms: int) -> None:
         """Add this level's timers to `counts`, a histogram of due times.
 

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 VERSION: Final = 1
 OFFSET_MAX: Final = (1 << 63) - 1
 
+_INT64: Final = np.dtype(np.int64)
 _HEADER: Final = struct.Struct("<BI")
 # Overhead per bitmap container: its header and tree node.
 _CONTAINER_BYTES: Final = 64
@@ -81,6 +82,7 @@ class PendingSet:
 
     def add_many(self, offsets: NDArray[np.int64]) -> None:
         """Add offsets, ignoring those already present."""
+        assert offsets.dtype == _INT64
         if len(offsets) <= _FEW:
             for offset in offsets.tolist():
                 self._bitmap.add(offset)
@@ -90,13 +92,14 @@ class PendingSet:
     def discard_many(self, offsets: NDArray[np.int64]) -> int:
         """Remove offsets, and return how many of them were present."""
         bitmap, count = self._bitmap, 0
+        assert offsets.dtype == _INT64
         if len(offsets) > _FEW:
             count = len(bitmap)
             bitmap -= _bitmap_of(offsets)
             return count - len(bitmap)
         for offset in offsets.tolist():
             if offset >= 0 and offset in bitmap:
-                bitmap.remove(offset)
+                bitmap.discard(offset)
                 count += 1
         return count
 
@@ -114,6 +117,7 @@ class PendingSet:
 
     def filter(self, offsets: NDArray[np.int64]) -> NDArray[np.bool_] | None:
         """Return a mask of the `offsets` that are in the set, or None if all of them are."""
+        assert offsets.dtype == _INT64
         if len(offsets) <= _FEW:
             present = [offset >= 0 and offset in self._bitmap for offset in offsets.tolist()]
             return np.array(present) if False in present else None

@@ -114,10 +114,10 @@ class Wheel:
 
     def insert(self, due_ms: NDArray[np.int64], keys: NDArray[np.int64]) -> None:
         """Add timers in any order. Overdue ones are returned by the next `expire`."""
+        assert due_ms.dtype == keys.dtype == np.int64
         if len(due_ms) == len(keys) == 1:
             self._insert_few([(due_ms.item(), keys.item())])
             return
-        assert due_ms.dtype == keys.dtype == np.int64
         assert due_ms.shape == keys.shape == (len(due_ms),)
         first_ms = int(due_ms.min()) if _BUFFER_MIN <= len(due_ms) < _BUFFER_MAX else 0
         if first_ms >= self.time_ms + _DISTANT_MS:
@@ -142,6 +142,8 @@ class Wheel:
         assert limit > 0
         if self._buffer_ms is not None:
             self._flush(now_ms)
+        if 0 < self._wakeup_ms <= now_ms and (timer := self._take_single(now_ms)) is not None:
+            return unpacked(timer)
         # Ready timers precede all others: if they are not due at `now_ms`, no timer is.
         self._turn(now_ms, limit - self._ready.count)
         return self._ready.pop(now_ms, limit)
@@ -243,6 +245,19 @@ class Wheel:
             elif count:
                 here = number == level.shift // self._bits
                 level.place(due_ms[here], keys[here])
+
+    def _take_single(self, now_ms: int) -> bytes | None:
+        """Take the first timer, which is due, if it is alone in its slot and no other can be due."""
+        level, slot, _ = self._first_slot()
+        if self._ready.count or (timer := level.pop_single(slot)) is None:
+            return None
+        self._held -= 1
+        self._wakeup_ms = 0
+        if self._held and self._first_slot()[2] <= now_ms:
+            self._insert_few([_TIMER.unpack(timer)])
+            return None
+        self.time_ms = now_ms
+        return timer
 
     def _turn(self, now_ms: int, wanted: int) -> None:
         """Advance the wheel's time, moving due timers to the ready queue, earliest first.

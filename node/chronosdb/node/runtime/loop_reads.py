@@ -28,8 +28,11 @@ class ReadNeeded(Exception):
 class KeptReads(dict[Hashable, Any]):
     """What one piece of work has read so far. Each reader chooses its keys and checks its values."""
 
-    #: Changes with each attempt. Between two of them, other tasks may have written.
-    attempts = 0
+    __slots__ = ("attempts",)
+
+    def __init__(self) -> None:
+        #: Changes with each attempt. Between two of them, other tasks may have written.
+        self.attempts = 0
 
     def attempt(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
         """Call `function`, which must be safe to abandon at any read and to call again.

@@ -99,7 +99,7 @@ CacheKey = tuple[bytes, Kind]
 
 #: The most memory that a cached record takes besides its body.
 _STORED_BYTES: Final = 2048
-_FIRED_BYTES: Final = 512
+_FIRED_BYTES: Final = 768
 #: A reader offers this much of the records that it read last to the cache.
 _RECENT_BYTES: Final = 1024 * 1024
 #: After a smaller record than this, scanning for the next of its kind is cheaper than a lookup.

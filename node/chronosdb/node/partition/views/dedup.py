@@ -113,7 +113,8 @@ class DedupIndex(View):
     def add(self, offsets: Mapping[bytes, int]) -> None:
         """Add new events to the dedup index, given a map from message id to offset."""
         self._fresh.update(offsets)
-        self._highest_unsaved = max(self._highest_unsaved, max(offsets, default=b""))
+        if offsets and (highest := max(offsets)) > self._highest_unsaved:
+            self._highest_unsaved = highest
 
     def find(self, ids: Sequence[bytes]) -> list[int | None] | None:
         """Look up the offset of each known id. Return None instead of a list if all are new."""
@@ -201,7 +202,7 @@ class DedupIndex(View):
 
     def _newest(self, ids: Sequence[bytes]) -> dict[bytes, int]:
         """Return the latest offset of each id that is known."""
-        lowest = min(ids, default=b"")
+        lowest = min(ids) if ids else b""
         found = self._find_saved(ids) if lowest <= self._saved.catalog.highest_id else {}
         if lowest <= self._highest_unsaved:
             for unsaved in (self._writing, self._fresh):

@@ -13,6 +13,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from chronosdb.node.partition.stored import records
+from chronosdb.node.partition.stored.due import FEW
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.event_state import EventState
@@ -125,7 +126,7 @@ class PublishProposal:
                 self._note_states(staging)
                 return None
             offsets = dict(zip(ids, range(start, start + len(ids)), strict=True))
-        if NOW in np.frombuffer(batch.due, np.int64):
+        if NOW in (batch.due if batch.count <= FEW else np.frombuffer(batch.due, np.int64)):
             batch = _stamped(batch, staging.now_ms)
             batch.check_expiries()
         staging.add(Stored(batch, start, staging.now_ms), offsets)
