@@ -282,7 +282,7 @@ def _shared_options() -> list[click.Parameter]:
         click.Option(
             ["--record"],
             is_flag=True,
-            help="Put every run, table and plot into docs/measured/, and update the README.",
+            help="Put every run and table into docs/measured/, and update the README.",
         ),
     ]
 

@@ -8,18 +8,17 @@ from typing import Final
 from bench import cells, figures
 from bench.case import Table
 from bench.errors import BenchError
-from bench.plots import draw
 from bench.record import Record, read_record, write_record
 
 README: Final = Path(__file__).parents[1] / "README.md"
-#: The directory for each section's record, page and plots.
+#: The directory for each section's record and page.
 MEASURED: Final = README.parent / "docs" / "measured"
 #: Section → the title of its page.
 SECTIONS: Final = {"bench": "Benchmark results", "peers": "Comparison with other systems"}
 
 
 def keep(section: str, tables: list[Table]) -> None:
-    """Add tables to a section's record, then regenerate its plots and the pages.
+    """Add tables to a section's record, then regenerate the pages.
 
     Raises:
         BenchError: the README has no markers, or the record is invalid.
@@ -28,9 +27,6 @@ def keep(section: str, tables: list[Table]) -> None:
     measured = [table for table in tables if any(result.runs for result in table.results)]
     record = read_record(path).renewed(measured)
     write_record(path, record)
-    plots = draw(record, section, MEASURED)
-    for stale in set(MEASURED.glob(f"{section}-*.svg")) - set(plots):
-        stale.unlink()
     write_pages()
 
 
@@ -48,7 +44,7 @@ def pages() -> dict[Path, str]:
         texts[MEASURED / f"{section}.md"] = (
             f"# {title}\n\nGenerated from [{section}.json]({section}.json) by `python -m bench"
             " pages`. [Performance](../performance.md) explains the method and the columns.\n\n"
-            + markdown(records[section], sorted(MEASURED.glob(f"{section}-*.svg")))
+            + markdown(records[section])
         )
     return texts
 
@@ -67,10 +63,9 @@ def replaced(document: str, section: str, text: str) -> str:
     return f"{before}{begin}\n\n{text}\n{end}{after}"
 
 
-def markdown(record: Record, plots: list[Path]) -> str:
-    """Render all tables, then all plots, as Markdown."""
-    images = [f"![{plot.stem}]({plot.name})\n" for plot in plots]
-    return "\n".join([*map(_table, record.tables), *images])
+def markdown(record: Record) -> str:
+    """Render all tables as Markdown."""
+    return "\n".join(map(_table, record.tables))
 
 
 def _table(table: Table) -> str:

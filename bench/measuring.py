@@ -16,7 +16,6 @@ from bench.document import keep
 from bench.errors import BenchError
 from bench.lab import Lab
 from bench.machine import this_commit
-from bench.plots import check_can_draw
 from bench.record import Record, write_record
 from bench.report import print_machine, print_table
 
@@ -42,8 +41,6 @@ def measure(pieces: Sequence[Piece], section: str, options: Options) -> int:
     pieces = select(pieces, options.cases)
     if options.fill_only and options.data is None:
         raise BenchError("--fill-only needs --data: without it the datasets are deleted at the end")
-    if options.record:
-        check_can_draw()
     # Tables are wider than the 80 columns that rich assumes where there is no terminal.
     console = Console(width=None if sys.stdout.isatty() else 200, highlight=False)
     print_machine(console)

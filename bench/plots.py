@@ -16,7 +16,7 @@ from bench.errors import BenchError
 from bench.record import Record
 
 _PERCENTILE: Final = re.compile(r"p([\d.]+) ms")
-#: A fixed salt makes the SVG files reproducible, which matters because they are committed.
+#: A fixed salt makes the SVG files reproducible.
 _STYLE: Final = {"svg.hashsalt": "chronosdb", "font.size": 9, "axes.grid": True, "grid.alpha": 0.3}
 _INCHES: Final = (7.0, 4.0)
 #: The percentile ticks of a distribution plot.
@@ -45,19 +45,14 @@ class Plot:
     is_distribution: bool = False
 
 
-def check_can_draw() -> None:
-    """Raise BenchError if matplotlib is missing. Call this before a long benchmark."""
-    if importlib.util.find_spec("matplotlib") is None:
-        raise BenchError("plots need matplotlib: pip install matplotlib, or make bench")
-
-
 def draw(record: Record, section: str, directory: Path) -> list[Path]:
     """Write the plots for which the record has data, and return their paths.
 
     Raises:
         BenchError: matplotlib is not installed.
     """
-    check_can_draw()
+    if importlib.util.find_spec("matplotlib") is None:
+        raise BenchError("plots need matplotlib: pip install matplotlib, or make docs")
     directory.mkdir(parents=True, exist_ok=True)
     return [
         _write(directory / f"{section}-{plot.name}.svg", plot)

@@ -66,8 +66,11 @@ def _settings() -> Iterator[str]:
         yield f"## {one.key}\n\n{about}\n\n{', '.join(facts)}. Also {names}."
 
 
-def _complete(_app: Sphinx, page: str, source: list[str]) -> None:
+def _complete(app: Sphinx, page: str, source: list[str]) -> None:
     """Append the generated parts of a page."""
+    if page.startswith("docs/measured/"):
+        plots = sorted(Path(app.srcdir).glob(f"build/plots/{Path(page).name}-*.svg"))
+        source[0] += "".join(f"\n![{plot.stem}](/build/plots/{plot.name})\n" for plot in plots)
     if page == root_doc:
         source[0] = "\n\n".join([source[0], *_navigation(source[0])])
     elif page == "docs/reference/settings":

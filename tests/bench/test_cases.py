@@ -170,7 +170,7 @@ def test_a_document_without_markers_is_rejected() -> None:
 def test_markdown_shows_date_machine_figures_and_failures() -> None:
     found = table(baseline="ours", ours=[10, 20, 30], theirs=[5], broken=[])
     found.results[2].failures.append("it did not start")
-    text = markdown(Record([found]), [Path("x/bench-publish.svg")])
+    text = markdown(Record([found]))
     where = "2 CPUs, shared by node and clients; Python 3.11; Linux"
     assert text.splitlines() == [
         f"**Publish** (0 to 3 runs each, 2026-01-02 03:04 UTC, {where})",
@@ -181,6 +181,4 @@ def test_markdown_shows_date_machine_figures_and_failures() -> None:
         "| theirs | 5 | 0.25 | 0.1 → 0.2 | 1.5 |",
         "",
         "broken failed: it did not start",
-        "",
-        "![bench-publish](bench-publish.svg)",
     ]
