@@ -16,8 +16,9 @@ unexport PYTHONDONTWRITEBYTECODE
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
 
+# An update keeps the environment's Python: `venv` with another one would leave a mix of the two.
 $(READY): requirements.lock pyproject.toml
-	python=$$(.ci/find-python $(PYTHON)) && "$$python" -m venv $(VENV)
+	test -e $@ -a -x $(BIN)/python || { python=$$(.ci/find-python $(PYTHON)) && "$$python" -m venv $(VENV); }
 	$(BIN)/pip install --quiet --disable-pip-version-check --require-hashes -r requirements.lock
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
 	touch $@
