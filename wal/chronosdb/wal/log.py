@@ -348,7 +348,9 @@ class Log(ReadableLog):
                 if self.on_synced is not None:
                     self.on_synced(lsn, epoch)
             self._flushed_lsn = lsn
-        segment.close()
+        # Only a descriptor that stays open is sure to report the failure of an unsynced write.
+        if segment.position == file_position(segment.base_lsn, self._flushed_lsn):
+            segment.close()
         self.release_files()
 
     def free_written(self) -> None:
