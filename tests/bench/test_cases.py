@@ -43,7 +43,7 @@ def measured(lab, piece, runs):
 def test_missing_events_fail_the_case_but_keep_its_figures(lab):
     found = measured(lab, Piece("p", "T", [Case("a", lambda _: {"missing": 3, "early": 0})]), 1)
     assert found.results[0].failures == ["3 missing"]
-    text = markdown(Record([found]), [])
+    text = markdown(Record([found]))
     assert "| a | 3 | 0 |" in text
     assert "commit abc1234" in text
 

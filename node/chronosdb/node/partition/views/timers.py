@@ -98,7 +98,7 @@ class Timers(View):
         """Add pending events with consecutive offsets from `first_offset`."""
         stop = first_offset + len(due_ms)
         self.pending.add_range(first_offset, stop)
-        due = Due(due_ms, np.arange(first_offset, stop, 1, due_ms.dtype))
+        due = Due(due_ms, np.arange(first_offset, stop, dtype=np.int64))
         self.counts.add(due)
         self._incoming.append(due)
 
