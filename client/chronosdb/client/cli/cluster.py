@@ -138,6 +138,10 @@ def add(app: App, node: PlannedNode, rack: str) -> None:
         f"added node {node.name}: put these lines in its configuration file, set its data_dir,"
         " point cluster_secret_file to the cluster's secret, and start it"
     )
+    app.output.note(
+        "the other ports are derived from its peer port; copy the settings that all nodes share,"
+        " such as auto_rebalance, from another node"
+    )
     if secure:
         app.output.note(
             "it also needs tls_ca and admin_token_file as on the other nodes, and tls_cert and"

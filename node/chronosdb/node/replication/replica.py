@@ -419,7 +419,10 @@ class Replica:
     async def _reset_log(self, follower: Follower, start: Point) -> None:
         """Empty the log so that it begins at `start`, like the leader's. Skip on a full disk."""
         assert self._open is not None
-        logger.warning(
+        logger.log(
+            logging.WARNING
+            if self._open.log.end_lsn
+            else logging.INFO,  # A new replica loses nothing.
             "partition %s: the log ends at lsn %d, but the leader's starts at %d; discarding the"
             " local log and replicating it again",
             self._name,
