@@ -6,6 +6,7 @@ import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import fields
+from math import isfinite
 from pathlib import Path
 from typing import Any, Final
 
@@ -253,7 +254,14 @@ def _option(size: inspect.Parameter) -> click.Option:
         default=size.default,
         show_default=True,
         help=_HELP[size.name] + (" Repeatable." if several else ""),
+        callback=_finite,
     )
+
+
+def _finite(_ctx: click.Context, _param: click.Parameter, value: object) -> object:
+    if isinstance(value, float) and not isfinite(value):
+        raise click.BadParameter(f"{value} is not a finite number")
+    return value
 
 
 def _shared_options() -> list[click.Parameter]:

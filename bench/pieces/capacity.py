@@ -2,6 +2,7 @@
 
 The bound holds for both publishes and lateness. A rising rate gives an estimate. New servers must
 then keep the bound for `--seconds`, which include checkpoints and trims; the rate falls until they do.
+`--count` is the number of partitions. All cases together take an hour: choose some with `--case`.
 """
 
 from __future__ import annotations
