@@ -44,6 +44,26 @@ async def test_an_event_is_delivered_before_it_expires_and_not_from_then_on(node
     assert names(await late.drain(1)) == ["b"]
 
 
+async def test_a_retry_that_comes_due_during_a_sweep_waits_without_turns(node, client):
+    await client.subscribe()
+    await client.publish(event("a"))
+    await client.nack(await client.next_event(), delay_ms=10)
+    [partition] = node.node.mode.partition_manager.open_partitions()
+    group, turns = partition.group("g"), []
+
+    def may_send():
+        turns.append(None)
+        return len(turns) < 100
+
+    partition._dispatcher.may_send = may_send
+    group.is_sweeping = True
+    await node.wait(100)
+    assert len(turns) < 5
+    group.is_sweeping = False
+    group.host.wake()
+    assert (await client.next_event()).attempt == 2
+
+
 async def test_expired_events_are_settled_durably_and_cost_no_credit(node, client):
     rows = [expiring(f"e{n}", START_MS + 5) if n % 3 else event(f"e{n}") for n in range(1000)]
     await client.publish(*rows)

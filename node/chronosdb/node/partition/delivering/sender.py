@@ -74,7 +74,8 @@ class Sender:
         """
         end = self._ready_end(group)
         taken, step = 0, _STEP if group.pool.sole is None else _SOLE_STEP
-        while not group.is_sweeping and group.queue.has_work(end, now_ms):
+        # `has_work` comes first: until it has seen a due retry, that asks for one turn after another.
+        while group.queue.has_work(end, now_ms) and not group.is_sweeping:
             member = None if group.reader.waiting else group.next_member()
             if member is None:
                 group.wait_for_members(served=taken > 0)
