@@ -7,7 +7,7 @@ from contextlib import suppress
 import pytest
 import trio
 
-from chronosdb.client import InvalidArgument, LeaseLost, NotFound, Reject, Worker
+from chronosdb.client import InvalidArgument, LeaseLost, NotFound, Reject, Timeout, Worker
 from chronosdb.node.partition.stored.records import Kind
 from chronosdb.testing import Broker
 from chronosdb.wire import encode_batch
@@ -96,6 +96,30 @@ async def test_a_commit_whose_response_is_lost_gets_the_same_answer(autojump_clo
 
         nursery.start_soon(crash)
         assert (await forward(event)).committed_ts == lost[0].committed_ms
+        assert await stored(db) == [b"0"]
+
+
+async def test_a_commit_whose_receipt_has_expired_is_not_reported_as_refused(autojump_clock):
+    settings = {"dedup_window_ms": 1000, "checkpoint_interval_ms": 200}
+    async with (
+        stage(autojump_clock, **settings) as (node, db, events),
+        trio.open_nursery() as nursery,
+    ):
+        event, source = await anext(events), partition_of(node, "t")
+        commit = source.commit
+        source.commit = lambda transaction, _outcome: commit(transaction, lambda _: None)
+
+        async def forget_and_crash():
+            await trio.sleep(2)
+            await db.publish("t", b"moves the window", after=3600)
+            await trio.sleep(1)
+            await node.end_process()
+            node.disk.crash()  # Unlike `node.crash`, this keeps the last checkpoint.
+            await node.start()
+
+        nursery.start_soon(forget_and_crash)
+        with pytest.raises(Timeout, match="only for its dedup window"):
+            await forward(event)
         assert await stored(db) == [b"0"]
 
 

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from math import inf
 from typing import Final
 
 import anyio
@@ -34,6 +35,7 @@ from chronosdb.wire.errors import (
     LeaseLost,
     NotFound,
     Overloaded,
+    Timeout,
 )
 from chronosdb.wire.limits import MAX_TRANSACTION_TOPICS
 from chronosdb.wire.reuse import TransactAtLevel4, needs_level_4
@@ -133,12 +135,12 @@ class CommitSender:
         leases, token, effects = _leases(slices), self.ids.token(), EffectList.encode(lists)
         chunk, cluster = slices[0].chunk, self.cluster
         where = Partition(self.options.topic, chunk.partition)
-        may_split = is_merged
+        began_s = anyio.current_time()
+        attempts = 0
 
         async def attempt() -> m.Committed:
-            nonlocal may_split
-            # A later refusal proves nothing about the first attempt.
-            splits, may_split = may_split, False
+            nonlocal attempts
+            attempts += 1
             connection, subscription = await self._route(slices, where)
             fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
             try:
@@ -149,11 +151,21 @@ class CommitSender:
                 )
                 return await cluster.response(where, connection, reply, m.Committed)
             except _REFUSALS:
-                if splits:
+                if is_merged and attempts == 1:  # A later refusal proves nothing about the first.
                     raise _Refused from None
                 raise
 
-        return warn_of_dropped(await self.membership.retry(attempt))
+        try:
+            return warn_of_dropped(await self.membership.retry(attempt))
+        except LeaseLost as error:
+            took_s = anyio.current_time() - began_s
+            if attempts > 1 and took_s * 1000 >= error.details.get("dedup_window_ms", inf):
+                raise Timeout(
+                    f"the transaction's outcome is unknown: it got no answer for {took_s:.0f} s, and"
+                    f" topic {where.topic!r} remembers a commit only for its dedup window; the event"
+                    " is delivered again unless it was committed"
+                ) from None
+            raise
 
     async def _route(
         self, slices: Sequence[Slice], where: Partition

@@ -444,7 +444,9 @@ class Partition:
     ) -> None:
         """Commit a transaction, and call `outcome`. Raises Overloaded or NotLeader."""
         self._committer.submit(
-            CommitProposal(self._name, self.transaction_bytes, transaction, outcome)
+            CommitProposal(
+                self._name, self.transaction_bytes, transaction, outcome, self.dedup_window_ms
+            )
         )
 
     def receive(

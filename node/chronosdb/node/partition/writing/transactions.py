@@ -133,8 +133,11 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         record_bytes: int,
         transaction: Transaction,
         outcome: Callable[[CommitResult | ChronosError], None],
+        window_ms: int,
     ) -> None:
         super().__init__(here, record_bytes, outcome)
+        #: The dedup window, for which receipts are kept.
+        self._window_ms = window_ms
         self._transaction = transaction
         self._reads: Reads = {}
         # Without effects it is an ack, which a full disk must take: it is what frees space.
@@ -153,11 +156,13 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         token, inputs = self._transaction.token, self._transaction.inputs
         if (receipt := staging.receipt(token)) is not None:
             self._result = (
-                _lease_lost() if receipt == _FENCED else CommitResult(receipt, duplicate=True)
+                _lease_lost(self._window_ms)
+                if receipt == _FENCED
+                else CommitResult(receipt, duplicate=True)
             )
             return None
         if inputs is not None and not _may_acknowledge(staging, inputs):
-            self._result = _lease_lost()
+            self._result = _lease_lost(self._window_ms)
             return staging.add_receipt(token, _FENCED)
         if isinstance(self._transaction.effects, ChronosError):
             raise self._transaction.effects
@@ -244,8 +249,9 @@ def _acknowledge(staging: Staging, inputs: Inputs) -> Draft:
     )
 
 
-def _lease_lost() -> LeaseLost:
+def _lease_lost(window_ms: int) -> LeaseLost:
     return LeaseLost(
         "the transaction was not committed, because this consumer no longer holds the event's lease;"
-        " the event is delivered again unless it has been settled"
+        " the event is delivered again unless it has been settled",
+        details={"dedup_window_ms": window_ms},
     )
