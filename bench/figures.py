@@ -34,9 +34,9 @@ ROWS: Final = (
             "capacity",
             "{events/s}/s",
             f"{size}, local disk, 48 partitions",
-            None,
+            postgres,
         )
-        for size in ("1 node", "3 nodes")
+        for size, postgres in (("1 node", "1 node, local disk, PostgreSQL"), ("3 nodes", None))
     ),
     *(
         Row(
