@@ -1,5 +1,6 @@
 """Running jobs keep their leases through a change of leader or a lost connection (I27)."""
 
+import math
 from contextlib import asynccontextmanager
 
 import pytest
@@ -7,9 +8,11 @@ import trio
 
 from chronosdb.client import ChronosError, LeaseLost, Overloaded, connect
 from chronosdb.node.partition.stored.records import Kind
+from chronosdb.testing.network import AnyioStream
 from tests.support.http_api import Api, ids
 from tests.support.in_cluster import cluster
 from tests.support.in_process import broker
+from tests.support.machines import connect_library
 
 GRACE_S = 5
 MODES = ("shared", "keyed", "fair", "ordered")
@@ -164,6 +167,35 @@ async def test_a_job_outlasts_the_absence_of_a_majority(clock):
             assert await received(events, GRACE_S) == []
             assert job.attempt == 1
             await job.extend(1)
+
+
+@pytest.mark.parametrize(("is_silent", "outage_s"), [(False, 4), (True, 8)])
+async def test_an_ack_finds_the_leader_that_delivered_its_event(clock, is_silent, outage_s):
+    """The worker has missed the change of leader, and its connections return one by one."""
+    streams, unreachable = [], set()
+
+    async def dial(host, port):
+        if host in unreachable:
+            await trio.sleep(math.inf if is_silent else 0)
+            raise ConnectionRefusedError
+        streams.append(await nodes.hosts.at("worker").open_stream(host, port))
+        return AnyioStream(streams[-1])
+
+    async with cluster(clock) as nodes, nodes.library() as db:
+        former, successor = (await nodes.topic(partitions=2)).leaders
+        worker = connect_library(nodes.any, f"{former}:9000", dial, "worker")
+        async with worker as own, join(own) as events:
+            unreachable.update(nodes.nodes)
+            for stream in streams:
+                await stream.aclose()
+            await db.cluster.transfer(successor, topic="t", partition=0)
+            await trio.sleep(outage_s)
+            await publish(db, "d")
+            unreachable.remove(successor)
+            event = await events.receive(30)
+            assert event.partition == 0
+            with trio.fail_after(0.1):
+                await event.ack()
 
 
 async def test_a_job_outlasts_an_outage_that_is_longer_than_its_lease(clock):

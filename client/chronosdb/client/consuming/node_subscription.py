@@ -167,6 +167,9 @@ class NodeSubscription:
                 self._inbox.maybe_idle.set()
                 self.return_credits()
             else:
+                # Acks go to the cached leader, and no notice of a change reaches an absent client.
+                partition = Partition(self._options.topic, message.partition)
+                self._cluster.note_leader(partition, attachment.connection)
                 self._resumer.answer(attachment, message)
                 if self._inbox.leases.orphans:
                     self._changed()  # The former leader may not be needed any more.

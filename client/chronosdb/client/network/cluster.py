@@ -249,6 +249,11 @@ class Cluster:
         """Update the cached leaders and node addresses from a topic description."""
         self._refresher.update(reply)
 
+    def note_leader(self, partition: Partition, connection: Connection) -> None:
+        """Refresh the cache in the background if it lacks a node that has acted as the leader."""
+        if self.clustered and self.leaders.of(partition) != connection.welcome.address:
+            self._refresher.notify(partition.topic, connection)
+
     async def refresh(self, topic: str) -> None:
         """Try to fetch a topic's current partition leaders into the cache."""
         await self._refresher.refresh(topic)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Final
 
 import anyio
@@ -35,6 +35,8 @@ class _Refresh:
         self.notifier = notifier
         #: The number of nodes that reported the topic as missing.
         self.not_found = 0
+        #: Surrounds a lookup that began without a notifier, and may be waiting for absent nodes.
+        self.blind_search = anyio.CancelScope()
 
 
 class MetadataRefresher:
@@ -59,7 +61,8 @@ class MetadataRefresher:
     def notify(self, topic: str, connection: Connection | None = None) -> None:
         """Start a background lookup of a topic's partition leaders, because they may have changed.
 
-        The node on `connection` is asked first. Topics that are not cached are ignored.
+        The node on `connection` is asked first, without waiting for a search among the others.
+        Topics that are not cached are ignored.
         """
         if self._leaders.all(topic) and not self._nodes.closed:
             self._start(topic, connection)
@@ -77,6 +80,7 @@ class MetadataRefresher:
             self._tasks.start_soon(self._run, topic, state)
         elif notifier is not None:
             state.notifier = notifier
+            state.blind_search.cancel()
         return state
 
     async def _run(self, topic: str, state: _Refresh) -> None:
@@ -84,8 +88,12 @@ class MetadataRefresher:
         while again:
             notifier, state.notifier = state.notifier, None
             state.not_found = 0
-            if not await self._query_nodes(topic, notifier, state) and state.not_found:
-                self._leaders.forget(topic)
+            state.blind_search = anyio.CancelScope()
+            with state.blind_search if notifier is None else nullcontext():
+                if not await self._query_nodes(topic, notifier, state) and state.not_found:
+                    self._leaders.forget(topic)
+            if state.blind_search.cancelled_caught:
+                continue
             state.done.set()
             await anyio.sleep(MIN_INTERVAL_S)
             again = state.notifier is not None
