@@ -1,7 +1,8 @@
-"""Structure-aware mutation: change one value inside msgpack data."""
+"""Structure-aware mutation: change one value inside msgpack or JSON data."""
 
 from __future__ import annotations
 
+import json
 from random import Random
 from typing import Any, Final
 
@@ -33,6 +34,14 @@ def changed(plain: Any, random: Random, otherwise: bytes) -> bytes:
     except (ValueError, TypeError, OverflowError):
         return otherwise
     return packed
+
+
+def mutate_json(data: bytes, random: Random) -> bytes:
+    """Change one value inside a JSON document, keeping the syntax valid."""
+    try:
+        return json.dumps(_changed(json.loads(data), random, 0), default=bytes.hex).encode()
+    except (ValueError, RecursionError):
+        return data
 
 
 def _changed(plain: Any, random: Random, depth: int) -> Any:

@@ -3,10 +3,34 @@
 from __future__ import annotations
 
 from tests.fuzz.target import Target
-from tests.fuzz.targets import columns, kafka, log, metadata, peer_calls, peers, text, wire
+from tests.fuzz.targets import (
+    columns,
+    files,
+    http,
+    kafka,
+    log,
+    metadata,
+    payloads,
+    peer_calls,
+    peers,
+    text,
+    wire,
+)
 
 TARGETS: dict[str, Target] = {
     target.name: target
-    for part in (wire, columns, kafka, log, metadata, peers, peer_calls, text)
+    for part in (
+        wire,
+        columns,
+        kafka,
+        http,
+        log,
+        metadata,
+        files,
+        peers,
+        peer_calls,
+        text,
+        payloads,
+    )
     for target in part.TARGETS
 }

@@ -1,9 +1,10 @@
-"""Fuzz targets for event batches, headers, and the columns in responses and acks."""
+"""Fuzz targets for event batches, headers, effects, and the columns in responses and acks."""
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from itertools import pairwise
 from random import Random
 from types import SimpleNamespace
 from typing import Any
@@ -14,9 +15,12 @@ from chronosdb.client.administration.dead_letters import _letters as letters_of
 from chronosdb.client.consuming.chunk import Chunk
 from chronosdb.client.replay.event import ReplayChunk
 from chronosdb.client.results import page_events
-from chronosdb.node.partition.runs import decode_runs
+from chronosdb.node.api.transactions import _decoded as decode_effects
+from chronosdb.node.api.transactions import decode_leases
+from chronosdb.node.partition.runs import decode_running, decode_runs
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
+from chronosdb.wire.effects import Verb, with_wait
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.letters import Selection
 from chronosdb.wire.messages.replay import ReplayBy
@@ -153,6 +157,50 @@ def _runs(data: bytes) -> Feature:
     return min(len(runs), 3)
 
 
+def _leases(data: bytes) -> Feature:
+    """Check that a resuming worker's or a transaction's leases are rejected, or whole and disjoint."""
+    features = []
+    for decode, layout in ((decode_running, "<4q"), (decode_leases, "<3q")):
+        try:
+            leases = decode(memoryview(data))
+        except (ProtocolError, InvalidArgument) as error:
+            features.append(error_feature(error))
+            continue
+        assert leases == sorted(struct.iter_unpack(layout, data))
+        assert all(0 <= lease[0] < lease[1] for lease in leases)
+        assert all(first[1] <= second[0] for first, second in pairwise(leases))
+        features.append(min(len(leases), 3))
+    return tuple(features)
+
+
+def _effects(data: bytes) -> Feature:
+    """Check that a transaction's verbs and rows are rejected, or lose only their `max_wait`."""
+    verbs, _, blob = data.partition(b"|cut|")
+    try:
+        effects, longest_ms = decode_effects(m.TopicEffects("t", verbs, memoryview(blob)))
+    except (ProtocolError, InvalidArgument) as error:
+        return error_feature(error)
+    plain, waits_ms = effects.unpacked()
+    assert longest_ms == max(waits_ms.values(), default=0)
+    assert Verb.DEBOUNCE not in plain.verbs
+    rows = enumerate(_rows(plain.batch))
+    packed = [with_wait(row, waits_ms[i]) if i in waits_ms else row for i, row in rows]
+    assert packed == _rows(effects.batch)
+    return frozenset(verbs)
+
+
+def _fix_up_effects(data: bytes, random: Random) -> bytes:
+    blob = _fix_up_batch(data.partition(b"|cut|")[2], random)
+    return bytes(random.choices(list(Verb), k=EventBatch(blob).count)) + b"|cut|" + blob
+
+
+def _effect_seeds() -> Iterator[bytes]:
+    row = Row(b"cart-7", 1_900_000_000_000, b"u7", b"", b"payload")
+    rows = [row, with_wait(row, 60_000), row._replace(payload=b"")]
+    yield bytes([Verb.PUBLISH, Verb.DEBOUNCE, Verb.CANCEL]) + b"|cut|" + encode_batch(rows)
+    yield bytes([Verb.KEEP]) + b"|cut|" + encode_batch([row])
+
+
 def _meta(data: bytes) -> Feature:
     """Check that event headers are rejected or round-trip."""
     found = decode_meta(data)
@@ -180,6 +228,12 @@ TARGETS = (
     ),
     Target("columns_of_nodes", _reply, _reply_seeds, mutate_message),
     Target("runs", _runs, lambda: [struct.pack("<4q", 0, 3, 5, 6)]),
+    Target(
+        "leases",
+        _leases,
+        lambda: [struct.pack("<8q", 5, 6, 1, 9000, 0, 3, 2, 1), struct.pack("<3q", 0, 3, 1)],
+    ),
+    Target("effects", _effects, _effect_seeds, _fix_up_effects, (b"|cut|",)),
     Target(
         "meta",
         _meta,

@@ -72,7 +72,7 @@ def _requests() -> list[bytes]:
 
 def _command(data: bytes) -> Feature:
     """Check that a command is rejected or round-trips, and never crashes the state machine."""
-    with _silence():
+    with silence():
         result = _state().apply_blob(data, 100)
     assert result.status is not Status.INTERNAL, result.detail
     assert loads(dumps((0, (data,)))) == (0, (data,))
@@ -95,7 +95,7 @@ def _state() -> ClusterState:
 
 
 @contextmanager
-def _silence() -> Iterator[None]:
+def silence() -> Iterator[None]:
     """Disable logging, because the state machine logs every command that it skips."""
     logging.disable(logging.CRITICAL)
     try:

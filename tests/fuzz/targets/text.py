@@ -1,4 +1,4 @@
-"""Fuzz targets for user input: cron, schedules, quantities, configuration and JSON lines."""
+"""Fuzz targets for user input: cron, schedules, grants, quantities, configuration and JSON lines."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 
+from chronosdb.client import check_timing
 from chronosdb.client.cli.importing.fields import parse_event
 from chronosdb.client.cli.importing.formats import read_records
 from chronosdb.client.cli.importing.text import UnreadableInput
@@ -22,6 +23,7 @@ from chronosdb.client.network.addresses import parse_addresses
 from chronosdb.client.publishing.columns import columns_of
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.runtime.seams import Seams
+from chronosdb.node.api.auth.grants import Grant
 from chronosdb.node.configuration.config import load_config, render_config
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.node.schedules.schedule import LEAD_MS, catch_up_of, encode_spec, rule_of
@@ -30,7 +32,9 @@ from chronosdb.sched.cron import CronPattern
 from chronosdb.sched.recurrence import TIME_MAX_MS
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
+from chronosdb.wire.cron_spellings import standard_cron
 from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.limits import MAX_CRON_CHARS
 from chronosdb.wire.replay_token import Token, decode_token, encode_token
 from chronosdb.wire.times import parse_time_ms
 from chronosdb.wire.units import (
@@ -69,6 +73,35 @@ def _cron(data: bytes) -> Feature:
         assert list(islice(pattern.matches(found[2]), 3)) == found[2:]
     list(islice(pattern.matches(_local(9999)), 5))
     return len(found), len(pattern._expression.split())
+
+
+def _timing(data: bytes) -> Feature:
+    """Check that `check_timing` accepts exactly the cron dialects that a node can run."""
+    try:
+        pattern = CronPattern(standard_cron(_text(data)))
+        is_valid = next(pattern.matches(_local(2030)), None) is not None
+    except (InvalidArgument, RecurrenceError):
+        is_valid = False
+    try:
+        check_timing(cron=_text(data))
+    except InvalidArgument as error:
+        refusal = error_feature(error)
+    else:
+        assert is_valid
+        return len(data.split())
+    assert not is_valid or len(_text(data)) > MAX_CRON_CHARS
+    return refusal
+
+
+def _grant(data: bytes) -> Feature:
+    """Check that a grant is rejected or round-trips."""
+    try:
+        grant = Grant.parse(_text(data))
+    except InvalidArgument as error:
+        return error_feature(error)
+    assert Grant.parse(str(grant)) == grant
+    assert grant.covers(grant.permission())
+    return grant.action, grant.topic.endswith("*"), grant.group.endswith("*")
 
 
 def _local(year: int) -> dt.datetime:
@@ -239,6 +272,7 @@ _CRONS = (
     ),
     *(b"0 0 * * 5L", b"* * * * * *", b"0 0 29 2 *", b"59 59 23 31 12 7"),
 )
+_CRON_WORDS = (b"*", b"/", b"-", b",", b"L", b"W", b"#", b" ", b"MON", b"FEB", b"59", b"31", b"29")
 _TOKEN = Token(1, "orders", "scheduled", 0, None, b"u7", None, {0: m.ReplayPlace(9, 3, 0)})
 _QUANTITIES = (
     *(b"30s", b"1.5h", b"64KiB", b"0", b"2030-01-31T08:00:00+02:00", b"1900000000000"),
@@ -272,9 +306,24 @@ TARGETS = (
         "cron",
         _cron,
         lambda: _CRONS,
-        words=(b"*", b"/", b"-", b",", b"L", b"W", b"#", b" ", b"MON", b"FEB", b"59", b"31", b"29"),
+        words=_CRON_WORDS,
         largest=300,
         memory_factor=1024,
+    ),
+    Target(
+        "timing",
+        _timing,
+        lambda: (*_CRONS, b"@daily", b"cron(0 12 ? * SAT-SUN *)", b"0 0 22-2 ? * MONDAY"),
+        words=(*_CRON_WORDS, b"?", b"@", b"cron(", b")", b"FRIDAY"),
+        largest=300,
+        memory_factor=1024,
+    ),
+    Target(
+        "grants",
+        _grant,
+        lambda: (b"operate", b"publish:orders", b"consume:orders*/billing-*"),
+        words=(b"read", b"administer", b":", b"/", b"*", b".dlq"),
+        largest=600,
     ),
     Target(
         "schedules",

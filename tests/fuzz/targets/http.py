@@ -1,0 +1,124 @@
+"""Fuzz targets for HTTP: receipts, page cursors, and the headers of webhook requests."""
+
+from __future__ import annotations
+
+import json
+from base64 import urlsafe_b64encode
+from typing import Final
+
+import h11
+import msgspec
+
+from chronosdb.node.api.operations.stateless import Lease
+from chronosdb.node.api.webhooks import targets as webhooks
+from chronosdb.node.api.webhooks.definition import OwnHeaders
+from chronosdb.node.configuration.origins import Origin
+from chronosdb.node.frontends.http import paging
+from chronosdb.node.frontends.http.routes import (
+    consuming,
+    dead_letters,
+    erasure,
+    pending,
+    replay,
+)
+from chronosdb.node.frontends.webhooks.request import (
+    Delivery,
+    head_bytes,
+    request_headers,
+    shortened,
+)
+from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.meta import encode_meta
+from tests.fuzz.samples import PLACE
+from tests.fuzz.target import Feature, Target, error_feature
+from tests.fuzz.targets.peer_calls import DEEP
+from tests.fuzz.targets.wire import mutate_message
+
+_LEASE: Final = Lease(7, 1, 1_900_000_000_000)
+_RECEIPT: Final = consuming._receipt("orders", "billing", 3, _LEASE)
+_LISTINGS: Final = (
+    dead_letters._LISTING,
+    erasure._ERASING,
+    pending._LISTING,
+    pending._WITHDRAWING,
+    replay._LISTING,
+)
+_WEBHOOK: Final = webhooks.Target(
+    topic="orders",
+    group="hook",
+    origin=Origin("https", "app.example", 443),
+    path="/due",
+    timeout_ms=1000,
+    concurrency=1,
+    secrets=[],
+    headers=OwnHeaders(()),
+    paused=False,
+    obstacle="",
+)
+
+
+def _receipt(data: bytes) -> Feature:
+    """Check that no changed receipt names a lease."""
+    text = data.decode(errors="replace")
+    try:
+        found = consuming._parse("orders", "billing", text)
+    except InvalidArgument:
+        assert text != _RECEIPT
+        return "refused"
+    assert (text, found) == (_RECEIPT, (3, _LEASE))
+    return "accepted"
+
+
+def _cursor(data: bytes) -> Feature:
+    """Check that each listing rejects a cursor or round-trips it, given as text or as its content."""
+    features = []
+    for text in (data.decode(errors="replace"), urlsafe_b64encode(data).decode().rstrip("=")):
+        for listing in _LISTINGS:
+            try:
+                places = listing._decode(text, range(4))
+            except InvalidArgument as error:
+                features.append(error_feature(error))
+                continue
+            assert listing._decode(paging._encode(places), range(4)) == places
+            features.append(len(places))
+    return tuple(features)
+
+
+def _cursor_seeds() -> list[bytes]:
+    places = ({0: None, 3: None}, {1: 5}, {2: PLACE}, {0: [1_900_000_000_000, 7]})
+    return [msgspec.msgpack.encode(one) for one in places]
+
+
+def _webhook_headers(data: bytes) -> Feature:
+    """Check that any stored headers, key and id give a valid request, which can be made to fit."""
+    event = Delivery(0, _LEASE, 7, 1, 2, data[:128] or b"id", data[:64], data, data)
+    full = request_headers(_WEBHOOK, event, 1_900_000_000_000)
+    short = shortened(full, _WEBHOOK.path)
+    for headers in (full, short or full):
+        h11.Request(method="POST", target="/due", headers=[(b"host", b"app.example"), *headers])
+        assert all(value.isascii() for _, value in headers)
+    assert head_bytes(short or full) <= 8192
+    if short is not None:
+        kept, whole = (json.loads(dict(one)[b"chronos-meta"]) for one in (short, full))
+        assert kept.items() <= whole.items()
+        assert int(dict(short)[b"chronos-meta-omitted"]) == len(whole) - len(kept)
+    return len(full), short is None
+
+
+def _header_seeds() -> list[bytes]:
+    small = {"Content-Type": "text/csv", "traceparent": "00-ab", "n": 1.5, "b": b"\xff"}
+    return [encode_meta(small), encode_meta({**small, "large": "é\r\n" * 800})]
+
+
+TARGETS = (
+    Target("receipts", _receipt, lambda: [_RECEIPT.encode()], words=(b"=", b"-", b"_", b"\n")),
+    Target("cursors", _cursor, _cursor_seeds, mutate_message, DEEP),
+    Target(
+        "webhook_headers",
+        _webhook_headers,
+        _header_seeds,
+        mutate_message,
+        (*DEEP, b"\r\n", b"\x91" * 1200),
+        memory_factor=128,
+    ),
+)
