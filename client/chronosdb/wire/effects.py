@@ -61,7 +61,11 @@ class Effects(NamedTuple):
         return Effects(bytes(map(self.verbs.__getitem__, indices)), self.batch.select(indices))
 
     def unpacked(self) -> tuple[Effects, dict[int, int]]:
-        """Return the effects with each DEBOUNCE as a REPLACE, and their `max_wait` by index."""
+        """Return the effects with each DEBOUNCE as a REPLACE, and their `max_wait` by index.
+
+        Raises:
+            InvalidArgument: a DEBOUNCE is too short to hold one.
+        """
         if Verb.DEBOUNCE not in self.verbs:
             return self, {}
         batch = self.batch
@@ -70,6 +74,8 @@ class Effects(NamedTuple):
         for i, verb in enumerate(self.verbs):
             payload = batch.payload(i)
             if verb == Verb.DEBOUNCE:
+                if len(payload) < _WAIT_BYTES:
+                    raise InvalidArgument(f"a debounce begins with {_WAIT_BYTES} bytes of max_wait")
                 waits_ms[i] = int.from_bytes(payload[:_WAIT_BYTES], "little")
                 payload = payload[_WAIT_BYTES:]
             body = batch.key(i) or b"", batch.meta(i), payload

@@ -292,10 +292,15 @@ async def test_a_step_is_reported_but_is_no_problem(clock, caplog):
         assert [one.samples[0][1] for one in metrics] == [1, 0, 86_400]
 
 
-async def test_a_damaged_clock_file_is_written_anew(clock, caplog):
+@pytest.mark.parametrize(
+    "content",
+    [b"{", b'{"format":1,"time":[%d,0,[]]}' % 10**20, b'{"x":' + b"[" * 100_000],
+    ids=["cut", "overflowing", "nested"],
+)
+async def test_a_damaged_clock_file_is_written_anew(clock, caplog, content):
     async with alone(clock) as (node, _):
         await node.stop()
-        node.disk.write_file_atomic(f"{DATA_DIR}/clock", b"{")
+        node.disk.write_file_atomic(f"{DATA_DIR}/clock", content)
         await node.start()
         await node.restart()
         assert caplog.text.count("clock cannot be read") == 1

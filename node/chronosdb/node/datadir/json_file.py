@@ -8,6 +8,7 @@ import msgspec
 
 from chronosdb.node.configuration.settings import ConfigError
 from chronosdb.wal import Disk
+from chronosdb.wire.unreadable import UNREADABLE
 
 
 class HasFormat(Protocol):
@@ -31,7 +32,7 @@ def read_json_file(disk: Disk, path: str, decoder: msgspec.json.Decoder[F], know
         return None
     try:
         file = decoder.decode(disk.read_file(path))
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except UNREADABLE as error:
         raise ConfigError([f"{path} cannot be read: {error}"]) from None
     if not 1 <= file.format <= known:
         formats = "1" if known == 1 else f"1 to {known}"

@@ -14,7 +14,9 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from dataclasses import dataclass
-from typing import Final, NamedTuple, final
+from typing import Annotated, Final, NamedTuple, TypeAlias, final
+
+from msgspec import Meta
 
 #: A step up to this size may be time that really passed, as in a virtual machine that was paused.
 CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
@@ -22,6 +24,9 @@ CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
 _TIE_MS: Final = 3000
 #: Further moves are merged into the last.
 _MOVES_MAX: Final = 32
+
+#: A stored number. The bounds keep the sums of a damaged file within a log's 64-bit times.
+_StoredMs: TypeAlias = Annotated[int, Meta(ge=-(2**53), le=2**53)]
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,19 +42,19 @@ class TimeOptions:
 class Move(NamedTuple):
     """A jump of the node's time that is not trusted yet."""
 
-    from_ms: int
-    by_ms: int
+    from_ms: _StoredMs
+    by_ms: _StoredMs
     #: The uptime at which it will be.
-    until_ms: int
+    until_ms: _StoredMs
 
 
 class SavedTime(NamedTuple):
     """What a node remembers over a restart."""
 
-    now_ms: int
+    now_ms: _StoredMs
     #: Summed over restarts.
-    uptime_ms: int
-    moves: list[Move]
+    uptime_ms: _StoredMs
+    moves: Annotated[list[Move], Meta(max_length=_MOVES_MAX)]
 
 
 class Vote(NamedTuple):
