@@ -45,6 +45,8 @@ def test_a_broken_plugin_does_not_affect_other_commands(
     monkeypatch.setattr(app, "entry_points", lambda **_: [broken])
     assert run(["--help"]) == Exit.OK
     assert "broken      (not available:" in capsys.readouterr().out
+    assert run(["broken", "--help"]) == Exit.OK
+    assert "not available: No module" in capsys.readouterr().out
     assert run(["broken"]) is Exit.ERROR
     assert 'error: "broken" is not available here: No module' in capsys.readouterr().err
 

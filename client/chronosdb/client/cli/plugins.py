@@ -42,6 +42,5 @@ def _unavailable(name: str, error: Exception) -> click.Command:
         raise Failure(f'"{name}" is not available here: {error}')
 
     any_arguments = {"ignore_unknown_options": True, "allow_extra_args": True}
-    return click.Command(
-        name, any_arguments, callback=refuse, short_help=f"(not available: {error})"
-    )
+    note = f"(not available: {error})"
+    return click.Command(name, any_arguments, callback=refuse, help=note, short_help=note)
