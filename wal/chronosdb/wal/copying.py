@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import pairwise
 from typing import TYPE_CHECKING
 
 from chronosdb.wal.codec import body_bytes, decode
@@ -76,6 +77,21 @@ def scan_bytes(data: bytes, lsn: int, point: Point | None = None) -> Iterator[Re
         yield record
         if at < len(data):
             point = record.end
+
+
+def journal_cuts(records: Sequence[Record], max_bytes: int) -> list[int]:
+    """Divide records into parts that a journal takes in one commit each; return where those end.
+
+    A part exceeds `max_bytes` only if it is one record. A record that begins a segment is alone.
+    Return none if the records take hardly more syncs when they are written as `next_piece` says.
+    """
+    cuts, start = [], records[0].lsn
+    for before, record in pairwise(records):
+        if record.next_lsn - start > max_bytes or SEAL_KIND in (before.kind, record.kind):
+            cuts.append(start := record.lsn)
+    cuts.append(records[-1].next_lsn)
+    syncs = len({record.synced_lsn for record in records})
+    return cuts if syncs > 2 * len(cuts) else []
 
 
 def next_piece(records: Sequence[Record], first: int, max_bytes: int, synced_lsn: int) -> int:

@@ -12,11 +12,12 @@ thread is in `write_back` or `allocate_ahead`.
 from __future__ import annotations
 
 from functools import partial
+from itertools import pairwise
 from typing import TYPE_CHECKING, final
 
 from chronosdb.wal import layout
 from chronosdb.wal.codec import encode_group
-from chronosdb.wal.copying import next_piece, records_in
+from chronosdb.wal.copying import journal_cuts, next_piece, records_in
 from chronosdb.wal.errors import (
     DiskFull,
     LogClosed,
@@ -289,6 +290,17 @@ class Log(ReadableLog):
                     raise
                 break
         return records[:done]
+
+    def parts_to_stage(self, raw: bytes, max_bytes: int) -> list[bytes]:
+        """Divide a leader's records for `stage_copy`, or return no parts if `copy` is as quick.
+
+        Raises:
+            BadCopy, CorruptRecord: as in `copy`.
+        """
+        records = records_in(raw, self._reader.tail, self.last_epoch())
+        cuts = journal_cuts(records, min(max_bytes, self.options.group_bytes_max))
+        offsets = [0, *(lsn - records[0].lsn for lsn in cuts)]
+        return [raw[start:stop] for start, stop in pairwise(offsets)]
 
     def can_stage(self, nbytes: int) -> bool:
         """Return whether all records are durable, and `nbytes` more fit into reserved space."""

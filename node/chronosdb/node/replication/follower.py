@@ -348,9 +348,8 @@ class Follower:
         self._pieces.clear()
         if not raw:
             return True
-        records = await self._writer.write_copy(raw)
-        self._note_written(records)
-        return bool(records) and records[-1].next_lsn == item.lsn + len(raw)
+        await self._writer.write_copy(raw, min(item.high_watermark, item.lsn), self._note_written)
+        return self._opened.log.end_lsn == item.lsn + len(raw)
 
     def _note_written(self, records: Sequence[Record]) -> None:
         for record in records:

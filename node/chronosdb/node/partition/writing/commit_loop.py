@@ -103,11 +103,15 @@ class CommitLoop:
             return Bypass.LOW_ON_SPACE
         return self._closed or self._journal or Bypass.JOURNAL_OFF
 
-    def commit(self, log: Log, lock: LogLock, stored: Work) -> None:
-        """Hold `lock` until the records just staged in the journal are durable; then call `stored`."""
-        assert not lock.is_held
-        lock.is_held = True
-        self._staged.append((lock, stored))
+    def commit(self, log: Log, lock: LogLock, stored: Work, instead: LogLock | None = None) -> None:
+        """Hold `lock` until the records just staged in the journal are durable; then call `stored`.
+
+        A task that holds `lock` itself passes another to hold `instead`, and waits for that one.
+        """
+        held = instead or lock
+        assert not held.is_held
+        held.is_held = True
+        self._staged.append((held, stored))
         if not self._unflushed:
             self._has_entries.set()
         self._unflushed[log] = lock

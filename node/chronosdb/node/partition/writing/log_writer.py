@@ -7,7 +7,9 @@ other partitions. If that is not possible, the caller's task has it write them *
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
+from typing import Final, TypeAlias
 
 import trio
 
@@ -16,10 +18,17 @@ from chronosdb.node.partition.writing.counters import Bypass, DiskCounters
 from chronosdb.node.partition.writing.disk_monitor import DiskMonitor, timed
 from chronosdb.node.runtime.agenda import Work
 from chronosdb.node.runtime.environment import Threads
+from chronosdb.node.runtime.future import Future
 from chronosdb.node.runtime.locks import LogLock
 from chronosdb.node.runtime.signal import Signal
-from chronosdb.wal import SEAL_KIND, Draft, Journal, Log, Record
+from chronosdb.wal import SEAL_KIND, DiskFull, Draft, Journal, Log, Record, TooLarge
 from chronosdb.wal.journal import ENTRY_BYTES_MAX
+
+Written: TypeAlias = Callable[[Sequence[Record]], None]
+
+#: A journal that has turned records away opens or doubles its space for the next turn. This many
+#: turns bring it from nothing to room for its largest entry.
+_JOURNAL_TURNS: Final = 6
 
 
 class LogWriter:
@@ -73,7 +82,7 @@ class LogWriter:
             self._loop.commit(self._log, self._lock, stored)
         return records
 
-    def _journal_for(self, nbytes: int, *, seals: bool) -> Journal | None:
+    def _journal_for(self, nbytes: int, *, seals: bool, has_lock: bool = False) -> Journal | None:
         """Return the journal if it takes these records. This is the only place that decides it."""
         if self._interval_ms is not None:
             self._bypass = Bypass.PERIODIC
@@ -81,7 +90,7 @@ class LogWriter:
             self._bypass = journal
         elif nbytes > ENTRY_BYTES_MAX:
             self._bypass = Bypass.LARGE
-        elif self._lock.is_held:
+        elif self._lock.is_held and not has_lock:
             self._bypass = Bypass.LOG_BUSY
         elif seals or not self._log.can_stage(nbytes):
             self._bypass = Bypass.SEGMENT
@@ -116,9 +125,68 @@ class LogWriter:
         async with self._lock:
             return await self._directly(append, must_sync, before_sync)
 
-    async def write_copy(self, raw: bytes) -> list[Record]:
-        """Append a leader's records and sync the log; see `Log.copy`. The caller holds the lock."""
-        return await self._directly(partial(self._log.copy, raw), False, None)
+    async def write_copy(self, raw: bytes, committed_lsn: int, written: Written) -> None:
+        """Append a leader's records durably; see `Log.copy`. The caller holds the lock.
+
+        A direct write repeats each of the leader's syncs, so a follower that had missed many small
+        write groups would catch up no faster than they were written. Those go through the journal.
+        `written` gets the records as they become durable; a full disk may end that early.
+        """
+        log = self._log
+        parts = []
+        if self._interval_ms is None:
+            parts = await self._threads.run(log.parts_to_stage, raw, ENTRY_BYTES_MAX)
+        for part in parts or [raw]:
+            end_lsn = log.end_lsn + len(part)
+            if not (parts and await self._commit_part(part, committed_lsn, written)):
+                written(await self._directly(partial(log.copy, part), False, None))
+            if log.end_lsn < end_lsn:
+                return
+
+    async def _commit_part(self, raw: bytes, committed_lsn: int, written: Written) -> bool:
+        """Commit records through the journal while holding the lock; return whether it took them."""
+        if len(raw) > self._log.reserved_bytes:
+            with suppress(DiskFull, TooLarge):  # A direct write can do with less.
+                await self._threads.run(self._log.reserve, len(raw))
+        for _ in range(_JOURNAL_TURNS):
+            if await self._commit_in_turn(raw, committed_lsn, written):
+                self._bypass = Bypass.CATCH_UP
+                return True
+            if self._bypass not in {Bypass.JOURNAL_OFF, Bypass.JOURNAL_FULL}:
+                break
+        return False
+
+    async def _commit_in_turn(self, raw: bytes, committed_lsn: int, written: Written) -> bool:
+        """Offer records to the journal in the writers' next turn, and wait for their commit."""
+        is_staged = Future[bool]()
+        is_durable = trio.Event()
+        committing = LogLock()
+
+        def stored(records: list[Record]) -> None:
+            written(records)
+            is_durable.set()
+
+        def stage() -> None:
+            journal = self._journal_for(len(raw), seals=False, has_lock=True)
+            records = None if journal is None else journal.copy(self._log, raw, committed_lsn)
+            if records is not None:
+                self._loop.commit(self._log, self._lock, partial(stored, records), committing)
+            elif journal is not None:
+                self._bypass = Bypass.SEGMENT
+            is_staged.set(records is not None)
+
+        self._loop.writers.soon(stage)
+        try:
+            if not await is_staged.get():
+                return False
+            await is_durable.wait()
+            return True
+        finally:
+            self._loop.writers.cancel(stage)
+            # The log must stay locked during a commit, which ends with the loop at the latest.
+            with trio.CancelScope(shield=True):
+                async with committing:
+                    pass
 
     async def run(self) -> None:
         """Sync the log one interval after each first unsynced write, until cancelled."""
