@@ -56,6 +56,19 @@ async def test_a_run_is_skipped_until_the_previous_one_is_acked(db) -> None:
     assert starts == [(10, 0), (20, 0), (50, 0), (60, 0)]
 
 
+async def test_only_the_latest_missed_run_starts_and_the_others_are_logged(clock, caplog) -> None:
+    caplog.set_level("INFO")
+    async with broker(clock) as node, node.library() as db:
+        await db.create_topic("t")
+        schedule = await db.schedules.put("s", "t", b"", every=10, overlap="skip")
+        await node.crash()
+        await trio.sleep(45)
+        await node.start()
+        async with db.consume("t", group="g") as events:
+            assert second(await events.receive(), schedule) == 40
+    assert "schedule s skips 3 missed occurrences" in caplog.text
+
+
 async def test_other_unfinished_events_do_not_hold_a_schedule_back(db) -> None:
     await db.schedules.put("s", "t", b"run", every=10, key="k", overlap="skip")
     async with db.consume("t", group="g", mode="shared") as events:

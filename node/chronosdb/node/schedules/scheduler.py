@@ -161,6 +161,17 @@ class Scheduler:
             if refused is not None:
                 raise refused
 
+    async def publish_past(self, plan: Plan, occurrences: list[int]) -> None:
+        """Publish occurrences that a schedule's progress has passed. Call this inside `change`.
+
+        Raises:
+            ChronosError: some may not be stored.
+        """
+        errors: list[ChronosError] = []
+        jobs = await self._without_overlaps([_Job(plan, occurrences, None)], errors)
+        if errors := errors + await self._publish(jobs):
+            raise errors[0]
+
     def stop(self) -> None:
         """Ask the scheduler's main loop to exit."""
         self._stopping = True
@@ -247,6 +258,8 @@ class Scheduler:
         for plan, job in single.items():
             # Of several missed occurrences the latest runs, unless another was begun before.
             begun = [o for o in job.occurrences if plan.message_id(o).decode() == plan.info.run_id]
+            if missed := len(job.occurrences) - 1:
+                logger.info("schedule %s skips %d missed occurrences", plan.info.name, missed)
             job.skipped, job.occurrences = job.occurrences[-1], begun or job.occurrences[-1:]
         runs = {plan: plan.message_id(job.occurrences[0]) for plan, job in single.items()}
         refused = await self.overlaps.admit(runs) if runs else {}
