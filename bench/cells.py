@@ -21,6 +21,12 @@ def values(result: Result, name: str) -> list[float]:
     return [run.figures[name] for run in result.runs if name in run.figures]
 
 
+def median(table: Table, case: str | None, name: str) -> float | None:
+    """Return the median of one figure of a case, or None if it was not measured."""
+    numbers = [number for one in table.results if one.case == case for number in values(one, name)]
+    return statistics.median(numbers) if numbers else None
+
+
 def summary(numbers: Sequence[float], between: str) -> str:
     """Format the median, followed by `between` and the range if the values differ."""
     if not numbers:
@@ -34,16 +40,10 @@ def summary(numbers: Sequence[float], between: str) -> str:
 def ratio(table: Table, result: Result) -> str:
     """Format the first figure as a ratio to the baseline's; empty for the baseline itself."""
     first = columns(table)[0]
-    base = [
-        number
-        for one in table.results
-        if one.case == table.baseline
-        for number in values(one, first)
-    ]
-    own = values(result, first)
-    if not own or not base or result.case == table.baseline or not statistics.median(base):
+    base, own = (median(table, case, first) for case in (table.baseline, result.case))
+    if own is None or not base or result.case == table.baseline:
         return ""
-    return shown(statistics.median(own) / statistics.median(base))
+    return shown(own / base)
 
 
 def disk(result: Result) -> str:

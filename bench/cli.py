@@ -221,7 +221,7 @@ def _record(section: str, results: Path) -> None:
 
 @click.command("pages")
 def _pages() -> None:
-    """Regenerate the tables in docs/measured/ and the README's figures from the records."""
+    """Regenerate the tables in docs/measured/ and the manual's figures from the records."""
     write_pages()
 
 

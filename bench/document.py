@@ -1,16 +1,17 @@
-"""Generation of the pages in docs/measured/ and of the README's figures."""
+"""Generation of the pages in docs/measured/, and of the figures that the manual quotes."""
 
 from __future__ import annotations
 
 from pathlib import Path
 from typing import Final
 
-from bench import cells, figures
+from bench import cells, figures, ratios
 from bench.case import Table
 from bench.errors import BenchError
 from bench.record import Record, read_record, write_record
 
 README: Final = Path(__file__).parents[1] / "README.md"
+PERFORMANCE: Final = README.parent / "docs" / "performance.md"
 #: The directory for each section's record and page.
 MEASURED: Final = README.parent / "docs" / "measured"
 #: Section → the title of its page.
@@ -21,7 +22,7 @@ def keep(section: str, tables: list[Table]) -> None:
     """Add tables to a section's record, then regenerate the pages.
 
     Raises:
-        BenchError: the README has no markers, or the record is invalid.
+        BenchError: a page has no markers, or the record is invalid.
     """
     path = MEASURED / f"{section}.json"
     measured = [table for table in tables if any(result.runs for result in table.results)]
@@ -37,9 +38,12 @@ def write_pages() -> None:
 
 
 def pages() -> dict[Path, str]:
-    """Return the text that the records give each section's page and the README."""
+    """Return the text that the records give each section's page and the pages that quote them."""
     records = {section: read_record(MEASURED / f"{section}.json") for section in SECTIONS}
-    texts = {README: replaced(README.read_text(), "figures", figures.table(records))}
+    texts = {
+        README: replaced(README.read_text(), "figures", figures.table(records)),
+        PERFORMANCE: replaced(PERFORMANCE.read_text(), "ratios", ratios.tables(records)),
+    }
     for section, title in SECTIONS.items():
         texts[MEASURED / f"{section}.md"] = (
             f"# {title}\n\nGenerated from [{section}.json]({section}.json) by `python -m bench"
@@ -59,7 +63,7 @@ def replaced(document: str, section: str, text: str) -> str:
     before, found_begin, rest = document.partition(begin)
     _, found_end, after = rest.partition(end)
     if not found_begin or not found_end:
-        raise BenchError(f"{README} has no markers {begin} and {end}; add them")
+        raise BenchError(f"the page has no markers {begin} and {end}; add them")
     return f"{before}{begin}\n\n{text}\n{end}{after}"
 
 

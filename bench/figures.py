@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import statistics
 from collections.abc import Mapping
 from functools import partial
 from typing import Final, NamedTuple
@@ -82,6 +81,5 @@ def table(records: Mapping[str, Record]) -> str:
 
 
 def _median(measured: Table, case: str, figure: re.Match[str]) -> str:
-    results = [one for one in measured.results if one.case == case]
-    numbers = [number for one in results for number in cells.values(one, figure[1])]
-    return cells.shown(float(f"{statistics.median(numbers):.3g}")) if numbers else UNMEASURED
+    median = cells.median(measured, case, figure[1])
+    return UNMEASURED if median is None else cells.shown(float(f"{median:.3g}"))

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from bench import cells, figures
+from bench import cells, figures, ratios
 from bench.case import Case, Figures, Piece, Result, Run, Table, empty_table, run_piece
 from bench.document import README, markdown, pages, replaced
 from bench.errors import BenchError
@@ -160,6 +160,15 @@ def test_the_readme_quotes_medians_and_marks_missing_figures() -> None:
         {"bench": Record(), "peers": Record([table("connections", None, **rates)])}
     )
     assert "| 17,600/s | (not measured)/s |" in text
+
+
+def test_a_ratio_divides_our_median_by_theirs_and_is_empty_without_both() -> None:
+    rates = {"ChronosDB": [1000, 3000, 90_000], "Redis": [2000], "NATS": [9000]}
+    text = ratios.tables(
+        {"bench": Record(), "peers": Record([table("connections", None, **rates)])}
+    )
+    assert "| Single publishes on 64 connections | 1.5 |  | 0.33 |" in text
+    assert "| Scattered drain |  |  |  |" in text
 
 
 def test_a_document_without_markers_is_rejected() -> None:

@@ -1,0 +1,82 @@
+"""The performance page's ratios to other systems, computed from the recorded results."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+from bench import cells
+from bench.record import Record
+
+SYSTEMS: Final = ("Redis", "PostgreSQL", "NATS")
+
+
+class Row(NamedTuple):
+    """A figure that is compared, and where it is recorded."""
+
+    work: str
+    piece: str
+    figure: str
+    section: str = "peers"
+    #: The name of each system's case, with `{}` for the system.
+    case: str = "{}"
+    #: What the cases call Redis.
+    redis: str = "Redis"
+
+
+_BULLMQ: Final = {"piece": "bullmq", "redis": "BullMQ"}
+
+#: By the heading of their table.
+ROWS: Final = {
+    "Rate (above 1, ChronosDB is faster)": (
+        Row("Scattered drain", "scattered", "events/s"),
+        Row("Drain in publish order", "drain", "events/s"),
+        Row("100,000 events due at once", "burst", "events/s"),
+        Row("Batches of 1,000, sustained", "sustained", "events/s"),
+        Row("Single publishes on 64 connections", "connections", "events/s"),
+        Row("Celery's worker, from a backlog", "celery", "tasks/s"),
+        Row(
+            "The TypeScript worker against BullMQ, from a backlog",
+            figure="jobs/s",
+            case="{}: backlog, concurrency 16",
+            **_BULLMQ,
+        ),
+    ),
+    "Time (below 1, ChronosDB is faster)": (
+        *(
+            Row(f"A production day, {case}: {name}", "production", figure, "bench", f"{case}, {{}}")
+            for case in ("1 node, 1,000/s", "3 nodes, 200/s")
+            for name, figure in (("publish p99", "publish p99 ms"), ("lateness p99", "late p99 ms"))
+        ),
+        Row("Lateness p99 at 20,000/s", "lateness 20000", "p99 ms"),
+        Row("Single publishes on 64 connections at 5,000/s: p50", "latency", "p50 ms"),
+        Row("Single publishes on 64 connections at 5,000/s: p99", "latency", "p99 ms"),
+        Row(
+            "The TypeScript worker against BullMQ at 200/s: lateness p99",
+            figure="p99 ms",
+            case="{}: 200/s",
+            **_BULLMQ,
+        ),
+    ),
+}
+
+
+def tables(records: Mapping[str, Record]) -> str:
+    """Render the rows as Markdown. A cell is empty if either system's figure is not recorded."""
+    lines = []
+    for heading, rows in ROWS.items():
+        lines += ["", f"| {heading} | {' | '.join(SYSTEMS)} |", "|---|" + "---:|" * len(SYSTEMS)]
+        for row in rows:
+            ratios = (_ratio(records[row.section], row, system) for system in SYSTEMS)
+            lines.append(f"| {row.work} | {' | '.join(ratios)} |")
+    return "\n".join([*lines[1:], ""])
+
+
+def _ratio(record: Record, row: Row, system: str) -> str:
+    if (table := record.table(row.piece)) is None:
+        return ""
+    ours, theirs = (
+        cells.median(table, row.case.format(name), row.figure)
+        for name in ("ChronosDB", row.redis if system == "Redis" else system)
+    )
+    return cells.shown(float(f"{ours / theirs:.2g}")) if ours and theirs else ""
