@@ -75,7 +75,9 @@ class Ending:
         with trio.move_on_after(self.bound_ms / 1000) as patience:
             await published.wait()
         if patience.cancelled_caught:
-            world.violation(f"I16: a publisher is stuck {self.bound_ms} ms after healing")
+            world.violation(
+                f"I16: a publisher or operator is stuck {self.bound_ms} ms after healing"
+            )
         # Wait for the last near-term due time, which a backward clock step may have postponed.
         due_ms = max(healed_ms, world.soon_until_ms)
         async with world.connected("judge") as db:
@@ -138,12 +140,21 @@ class Ending:
         return sorted(set(range(self._world.swarm.partitions)) - served)
 
     async def _wait_for_replicas(self) -> None:
-        with trio.move_on_after(_CATCH_UP_S):
-            while behind := [*self._behind(), *unrepaired(self._world)]:  # noqa: ASYNC110
+        starts = self._starts()
+        with trio.move_on_after(_CATCH_UP_S) as patience:
+            latest_s = patience.deadline + _PUBLISH_MS / 1000
+            while behind := [*self._behind(), *unrepaired(self._world)]:
                 await trio.sleep(_POLL_INTERVAL_S)
+                if starts < (starts := self._starts()):
+                    # A bad sector has only now stopped its node, which gets I16's time to recover.
+                    recovered_s = min(trio.current_time() + _PUBLISH_MS / 1000, latest_s)
+                    patience.deadline = max(patience.deadline, recovered_s)
             self._world.recorder.saw("level", {"topic": TOPIC})
             return
         self._world.violation(f"I10: replicas still lag {_CATCH_UP_S} s after healing: {behind}")
+
+    def _starts(self) -> int:
+        return sum(computer.lives for computer in self._world.computers)
 
     def _behind(self) -> Iterator[str]:
         """Describe the replicas that are out of sync or have a stale high watermark."""
