@@ -44,6 +44,7 @@ def test_a_piece_runs_on_a_real_node_and_writes_json(tmp_path: Path) -> None:
         ("production --rate 50 --seconds 1 --topics 2 --case 10/s", "late p99 ms"),
         ("nodes --count 6 --rate 20 --seconds 1", "busiest CPU µs/event"),
         ("failover --case also", "serving s"),
+        ("catch-up --events 1000 --case local", "in sync s"),
         ("scale --count 8 --seconds 1", "transfer s"),
         ("rebalance --count 8 --members 1", "node restarted s"),
         ("connections --count 200 --seconds 1", "p99 ratio"),
