@@ -33,14 +33,15 @@ def pytest_configure(config: pytest.Config) -> None:
 
 
 def pytest_collection_modifyitems(items: list[pytest.Function]) -> None:
-    """Run a test under `clock` even if only its fixtures ask for that, which pytest-trio misses."""
+    """Run a test in virtual time even if only its fixtures ask for it, which pytest-trio misses."""
 
-    def run(item, test, *, clock, **options):
-        return trio.run(test, clock=clock or item.funcargs["clock"], **options)
+    def run(item, name, test, *, clock, **options):
+        return trio.run(test, clock=clock or item.funcargs[name], **options)
 
     for item in items:
-        if "clock" in item.fixturenames and iscoroutinefunction(item.obj):
-            item.add_marker(pytest.mark.trio(run=partial(run, item)), append=False)
+        name = next((one for one in ("clock", "autojump_clock") if one in item.fixturenames), None)
+        if name and iscoroutinefunction(item.obj):
+            item.add_marker(pytest.mark.trio(run=partial(run, item, name)), append=False)
 
 
 def pytest_collection_finish() -> None:
