@@ -69,6 +69,17 @@ async def test_only_the_latest_missed_run_starts_and_the_others_are_logged(clock
     assert "schedule s skips 3 missed occurrences" in caplog.text
 
 
+async def test_a_cancelled_run_stays_cancelled_through_a_pause(db, chronos_broker) -> None:
+    start_ms = chronos_broker.now_ms + 2000
+    await db.schedules.put("s", "t", b"", every=86_400, start=start_ms, jitter=3600)
+    await trio.sleep(3)
+    [delayed] = [event async for event in db.pending("t")]
+    await db.cancel("t", delayed.message_id)
+    await db.schedules.pause("s")
+    await db.schedules.resume("s")
+    assert await db.count_pending("t") == 0
+
+
 async def test_other_unfinished_events_do_not_hold_a_schedule_back(db) -> None:
     await db.schedules.put("s", "t", b"run", every=10, key="k", overlap="skip")
     async with db.consume("t", group="g", mode="shared") as events:

@@ -9,7 +9,7 @@ from trio.testing import MockClock
 
 from chronosdb.node.broker.router import Router
 from chronosdb.node.partition.writing.changes import Change
-from chronosdb.node.schedules.schedule import _first_by_cron, rule_of
+from chronosdb.node.schedules.schedule import _first_by_cron
 from chronosdb.sched import zones
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import InvalidArgument, NotFound, Overloaded
@@ -191,35 +191,6 @@ async def test_a_pause_cancels_events_delayed_by_jitter(one) -> None:
     await one.receive_for(2 * MINUTE_MS)
     await one.pause()
     assert await one.receive_for(5 * MINUTE_MS) == []
-
-
-@pytest.mark.parametrize("pauses", [1, 2])
-async def test_a_pause_drops_only_the_delayed_events_that_are_due_in_it(one, pauses) -> None:
-    schedule = await one.put(every_ms=SECOND_MS, jitter_ms=MINUTE_MS, end_ms=START_MS + MINUTE_MS)
-    rule = rule_of(schedule.spec.timetable, START_MS)
-    got = await one.receive_for(MINUTE_MS + 500)
-    for _ in range(pauses):
-        await one.pause()
-        assert await one.receive_for(10 * SECOND_MS) == []
-        await one.pause(paused=False)
-    got += await one.receive_for(MINUTE_MS)
-    paused = range(START_MS + 60_500, START_MS + 60_500 + pauses * 10 * SECOND_MS)
-    kept = [one for one in rule.after(START_MS) if rule.due_ms("s", one) not in paused]
-    assert sorted(occurrences(got)) == kept
-    assert max(delivery.schedule_ts for delivery in got) > paused.stop
-
-
-async def test_resuming_after_a_failed_pause_delivers_each_delayed_event_once(
-    one, refused_cancels: list[int]
-) -> None:
-    await one.put(every_ms=SECOND_MS, jitter_ms=MINUTE_MS, end_ms=START_MS + MINUTE_MS + 1)
-    got = await one.receive_for(MINUTE_MS + 500)
-    refused_cancels[0] = 40
-    with pytest.raises(Overloaded):
-        await one.pause()
-    await one.pause(paused=False)
-    got += await one.receive_for(2 * MINUTE_MS)
-    assert sorted(occurrences(got)) == [START_MS + n * SECOND_MS for n in range(1, 61)]
 
 
 async def test_a_schedule_whose_time_zone_was_removed_stops_but_can_be_deleted(

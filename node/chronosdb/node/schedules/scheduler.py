@@ -161,17 +161,6 @@ class Scheduler:
             if refused is not None:
                 raise refused
 
-    async def publish_past(self, plan: Plan, occurrences: list[int]) -> None:
-        """Publish occurrences that a schedule's progress has passed. Call this inside `change`.
-
-        Raises:
-            ChronosError: some may not be stored.
-        """
-        errors: list[ChronosError] = []
-        jobs = await self._without_overlaps([_Job(plan, occurrences, None)], errors)
-        if errors := errors + await self._publish(jobs):
-            raise errors[0]
-
     def stop(self) -> None:
         """Ask the scheduler's main loop to exit."""
         self._stopping = True

@@ -332,7 +332,6 @@ class Schedules:
                     await self.scheduler.publish_overdue(name, now_ms)
                 await self._pause_and_cancel(name, now_ms)
             else:
-                before = self._info(name)
                 await self._change(
                     ResumeSchedule(name, now_ms)
                     if caller is None
@@ -341,24 +340,8 @@ class Schedules:
                 # The pause may have failed to cancel some events.
                 await self.scheduler.refresh()
                 await self._cancel_replaced(name)
-                if before.paused:
-                    await self._restore_delayed(before, now_ms)
         self.scheduler.wake()
         return m.ScheduleReply(NO_REQUEST, self._describe(self._info(name)))
-
-    async def _restore_delayed(self, paused: ScheduleInfo, now_ms: int) -> None:
-        """Publish again the past occurrences that a pause cancelled, if jitter delays them beyond it."""
-        if (plan := _plan(paused)) is None:
-            return
-        delayed = [
-            occurrence
-            for occurrence in plan.possibly_pending(now_ms)
-            if occurrence <= now_ms < plan.rule.due_ms(paused.name, occurrence)
-        ]
-        # Cancelling again tells which were published, and completes a pause that failed halfway.
-        outcomes = await self._cancel_occurrences(plan, delayed)
-        if cancelled := [one for one, outcome in outcomes.items() if outcome == "cancelled"]:
-            await self.scheduler.publish_past(Plan(self._info(paused.name)), cancelled)
 
     async def _delete(self, name: str, caller: ScheduleCaller | None) -> m.Done:
         async with self.scheduler.change(name):
@@ -412,18 +395,9 @@ class Schedules:
             The scheduled time up to which upcoming events fired before they could be cancelled,
             or `now_ms` if the first one did not fire.
         """
-        if (plan := _plan(info)) is None:
+        topic, plan = self._metadata.view.topics.get(info.topic), _plan(info)
+        if topic is None or plan is None:
             return now_ms
-        occurrences = [one for one in plan.possibly_pending(now_ms) if delayed or one > now_ms]
-        outcomes = await self._cancel_occurrences(plan, occurrences)
-        upcoming = (occurrence for occurrence in outcomes if occurrence > now_ms)
-        fired = takewhile(lambda occurrence: outcomes[occurrence] == "already_fired", upcoming)
-        return max(fired, default=now_ms)
-
-    async def _cancel_occurrences(self, plan: Plan, occurrences: list[int]) -> dict[int, Change]:
-        """Cancel their events, and return the outcomes in the same order. Raises ChronosError."""
-        if (topic := self._metadata.view.topics.get(plan.info.topic)) is None:
-            return {}
         outcomes: dict[int, Change | ChronosError] = {}
 
         async def cancel(occurrence: int) -> None:
@@ -437,14 +411,15 @@ class Schedules:
                 outcomes[occurrence] = outcome
 
         async with trio.open_nursery() as nursery:
-            for occurrence in occurrences:
-                nursery.start_soon(cancel, occurrence)
-        changes: dict[int, Change] = {}
-        for occurrence in occurrences:
-            if isinstance(outcome := outcomes[occurrence], ChronosError):
+            for occurrence in plan.possibly_pending(now_ms):
+                if delayed or occurrence > now_ms:
+                    nursery.start_soon(cancel, occurrence)
+        for _, outcome in sorted(outcomes.items()):
+            if isinstance(outcome, ChronosError):
                 raise outcome
-            changes[occurrence] = outcome
-        return changes
+        upcoming = sorted(occurrence for occurrence in outcomes if occurrence > now_ms)
+        fired = takewhile(lambda occurrence: outcomes[occurrence] == "already_fired", upcoming)
+        return max(fired, default=now_ms)
 
     async def _on_leader(
         self, request: _Request, caller: ScheduleCaller | None, response: type[A]
