@@ -8,8 +8,9 @@ from uuid import UUID
 
 import pytest
 from celery import Celery
+from celery.signals import before_task_publish
 
-from chronosdb.client.sync import connect
+from chronosdb.client.sync import SyncClient, connect
 from chronosdb.contrib.celery import through_outbox
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
@@ -67,6 +68,54 @@ def test_one_rule_holds_for_direct_sends_the_outbox_and_priorities(
             while relay.step(table):
                 pass
             until(lambda: waiting() == sorted(expected.values()), timeout_s=10)
+
+
+@pytest.fixture
+def remind(server, name):
+    with Celery(broker=f"chronos://{server}/{name}", set_as_current=False) as app:
+
+        @app.task(name="remind", shared=False, lazy=False)
+        def task():
+            pass
+
+        yield task
+
+
+def test_a_delayed_task_without_an_id_is_sent_without_a_look_up(db, name, remind, monkeypatch):
+    first = remind.apply_async(countdown=3600)  # This also creates the queue.
+    looked_up, get = [], SyncClient.get
+    monkeypatch.setattr(SyncClient, "get", lambda *a, **k: looked_up.append(a) or get(*a, **k))
+    remind.apply_async(countdown=3600)
+    assert (looked_up, db.count_pending(f"{name}.celery")) == ([], 2)
+    remind.apply_async(countdown=3600, task_id=first.id)
+    assert looked_up
+
+
+@pytest.mark.parametrize("way", ["argument", "signature", "wrapper", "header", "nested"])
+def test_a_generated_id_that_is_used_again_replaces_its_task(db, name, remind, monkeypatch, way):
+    task_id = remind.apply_async(countdown=3600).id
+    options, send_task = {"countdown": 7200, "priority": 3}, remind.app.send_task
+
+    def before_publish(headers, **_):
+        before_task_publish.disconnect(before_publish)
+        if way == "header":
+            headers["id"] = task_id
+        else:
+            send_task("remind", task_id=task_id, **options)
+
+    if way == "argument":
+        remind.apply_async(task_id=task_id, **options)
+    elif way == "signature":
+        remind.s().set(task_id=task_id).apply_async(**options)
+    elif way == "wrapper":
+        own_id = {"task_id": task_id}
+        monkeypatch.setattr(remind.app, "send_task", lambda *a, **k: send_task(*a, **k | own_id))
+        remind.apply_async(**options)
+    else:
+        before_task_publish.connect(before_publish)
+        remind.apply_async(**options)
+    assert db.count_pending(f"{name}.celery") == 0
+    assert db.get(f"{name}.celery__p3", task_id).state == "pending"
 
 
 @pytest.mark.usefixtures("db")

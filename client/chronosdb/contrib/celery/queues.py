@@ -12,6 +12,7 @@ from chronosdb.client import ChronosError, Conflict, NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.generated_ids import is_just_generated
 from chronosdb.contrib.celery.names import GROUP, Names
 from chronosdb.contrib.celery.priorities import Priorities
 from chronosdb.contrib.celery.storing import store
@@ -127,7 +128,8 @@ class Queues:
         def create() -> None:
             self.create(queue, split_band(topic)[1])
 
-        bands = self._bands.beside(topic) if envelope.is_schedule else ()
+        may_replace = envelope.is_schedule and not is_just_generated(envelope.task_id)
+        bands = self._bands.beside(topic) if may_replace else ()
         put = partial(
             store, self._db, topic, envelope, send_id, bands=bands, replaces_any=replaces_any
         )
