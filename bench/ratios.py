@@ -45,12 +45,13 @@ ROWS: Final = {
     "Time (below 1, ChronosDB is faster)": (
         *(
             Row(f"A production day, {case}: {name}", "production", figure, "bench", f"{case}, {{}}")
-            for case in ("1 node, 1,000/s", "3 nodes, 200/s")
+            for case in ("1 node, 1,000/s", "3 nodes, 200/s", "3 nodes, 1,000/s")
             for name, figure in (("publish p99", "publish p99 ms"), ("lateness p99", "late p99 ms"))
         ),
         Row("Lateness p99 at 20,000/s", "lateness 20000", "p99 ms"),
         Row("Single publishes on 64 connections at 5,000/s: p50", "latency", "p50 ms"),
         Row("Single publishes on 64 connections at 5,000/s: p99", "latency", "p99 ms"),
+        Row("Celery's enqueue of a delayed task: p50", "celery", "enqueue p50 ms"),
         Row(
             "The TypeScript worker against BullMQ at 200/s: lateness p99",
             figure="p99 ms",
