@@ -28,6 +28,8 @@ class FeatureLevel(IntEnum):
     V3 = 3
     #: Version 0.5.0.
     V4 = 4
+    #: Version 0.6.0.
+    V5 = 5
 
 
 #: The highest level that this version supports.
