@@ -238,6 +238,24 @@ async def test_lifespan_and_middleware_enclose_the_handler(db) -> None:
     assert steps == ["start", "handle saw t", "end"]
 
 
+async def test_on_call_sees_the_context_variables_of_its_own_call(db) -> None:
+    tenant = ContextVar("tenant", default="nobody")
+    reports = []
+    worker = Worker()
+
+    @worker.handler("t", group="g", timeout="1s", concurrency=1)
+    async def handle(payload: bytes) -> None:
+        if payload:
+            tenant.set(payload.decode())
+        if payload == b"slow":
+            await trio.sleep_forever()
+
+    for payload in (b"quick", b"", b"slow"):
+        await db.publish("t", payload)
+    await worker.run(db, max_events=3, on_call=lambda _: reports.append(tenant.get()))
+    assert reports == ["quick", "nobody", "slow"]
+
+
 async def test_a_missing_topic_fails_the_start(db) -> None:
     worker = worker_of(lambda: None)
     worker.handler("missing", group="g")(lambda: None)

@@ -116,13 +116,13 @@ class Consumer:
                     if slot.expired:
                         break
                     if self._on_call is not None:
-                        self._report(event, started_s, _outcome(error))
+                        context.run(self._report, event, started_s, _outcome(error))
                     if error is not None:
                         await run_in(context, self._fail(event, error))
             assert event is not None
             # Middleware may replace the timeout with another error, but not with success.
             timed_out = slot.timed_out or slot.scope.cancelled_caught
-            self._report(event, started_s, "timeout" if timed_out else _outcome(error))
+            context.run(self._report, event, started_s, "timeout" if timed_out else _outcome(error))
             if timed_out or error is not None:
                 await run_in(context, self._fail(event, error or slot.error()))
         finally:
