@@ -64,6 +64,7 @@ from chronosdb.raft.machine.features import (
 from chronosdb.raft.machine.result import Result, Status
 from chronosdb.raft.machine.settings import (
     CLUSTER_SETTINGS,
+    FORKED_MS_SETTING,
     FORKED_SETTING,
     GROUP_SETTINGS,
     INSTANCE_SETTING,
@@ -90,6 +91,7 @@ from chronosdb.raft.replica import Replica
 
 __all__ = [
     "CLUSTER_SETTINGS",
+    "FORKED_MS_SETTING",
     "FORKED_SETTING",
     "GROUP_SETTINGS",
     "INSTANCE_SETTING",

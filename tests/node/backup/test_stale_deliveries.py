@@ -89,6 +89,38 @@ async def test_each_restore_of_a_backup_voids_earlier_receipts(clock, level):
         assert [await is_accepted(node, one) for one in receipts] == [False, False, True]
 
 
+async def new_delivery(db):
+    await db.publish("t", b"")
+    async with db.consume("t", group="g", mode="shared") as events:
+        return await anext(events)
+
+
+async def test_since_ms_stays_a_time_and_changes_with_each_restore(clock):
+    async with source(clock, 1) as (node, db, vault):
+        await db.create_group("t", "g", mode="shared")
+        await vault.create(db)
+        original = await new_delivery(db)
+        events = [original]
+        for _ in range(2):
+            await restore(node, vault)
+            events.append(await new_delivery(db))
+            assert original.since_ms - 1000 < events[-1].since_ms < original.since_ms
+        assert len({event.since_ms for event in events}) == 3
+        assert len({event.generation for event in events}) == 3
+
+
+async def test_since_ms_is_exact_for_a_reset_after_a_restore(clock):
+    async with source(clock, 1) as (node, db, vault):
+        await db.create_group("t", "g", mode="shared")
+        await vault.create(db)
+        await restore(node, vault)
+        await trio.sleep(1)
+        await db.reset_group("t", "g", to="earliest")
+        await node.restart()
+        [progress] = (await db.group("t", "g")).partitions
+        assert (await new_delivery(db)).since_ms == progress.since_ms
+
+
 async def test_accepting_a_loss_voids_receipts(clock):
     async with source(clock, 1) as (node, _, _):
         receipt = await receipt_of_new_event(node)
@@ -129,7 +161,7 @@ async def test_an_unclean_election_voids_receipts(clock):
         assert decode_view(encode_view(node.view), "").topics == node.view.topics
 
 
-@pytest.mark.parametrize("how", ["reset", "new group", "new topic"])
+@pytest.mark.parametrize("how", ["reset", "new group", "new topic", "two new topics"])
 async def test_incarnations_differ_within_one_millisecond(clock, how):
     async with source(clock, 1) as (node, db, _):
         began_ms = node.now_ms
@@ -139,6 +171,10 @@ async def test_incarnations_differ_within_one_millisecond(clock, how):
             await db.reset_group("t", "g", to="earliest")
         else:
             await (db.delete_group("t", "g") if how == "new group" else db.delete_topic("t"))
+            if how == "two new topics":
+                await db.create_topic("u")
+                await db.publish("u", b"")
+                await db.delete_topic("u")
             await db.create_topic("t")
             await db.create_group("t", "g", mode="shared")
         [after] = (await db.group("t", "g")).partitions

@@ -42,6 +42,7 @@ class Chunk:
         "positions",
         "published",
         "reserved",
+        "reset_ms",
         "running",
         "sent_ms",
         "since_ms",
@@ -64,6 +65,8 @@ class Chunk:
         self.sent_ms = message.sent_ms
         #: The group's incarnation. Acks must not count after a group reset.
         self.since_ms = message.since_ms
+        #: When the group was created or last reset.
+        self.reset_ms = getattr(message, "reset_ms", 0) or message.since_ms
         self.source = Source(message.partition, message.since_ms)
         self.positions = checked_column("positions", message.positions, count)
         self.offsets = checked_column("offsets", message.offsets, count)

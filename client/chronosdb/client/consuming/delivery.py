@@ -82,7 +82,15 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
     def since_ms(self) -> int:
         """When the group was created or last reset, in epoch ms. A reset repeats positions.
 
-        So does a restore, after which this is no longer a time: compare it only for equality.
+        So does a restore, which therefore moves this time back by less than a second.
+        """
+        return self._chunk.reset_ms
+
+    @property
+    def generation(self) -> int:
+        """A token that changes whenever positions repeat. Compare it only for equality.
+
+        Together with the topic, group, partition and position, it identifies the event.
         """
         return self._chunk.since_ms
 

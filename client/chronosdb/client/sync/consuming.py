@@ -82,6 +82,11 @@ class SyncDelivery:
         return self._delivery.since_ms
 
     @property
+    def generation(self) -> int:
+        """A token that changes whenever positions repeat. Compare it only for equality."""
+        return self._delivery.generation
+
+    @property
     def attempt(self) -> int:
         """The number of this delivery attempt within the group, starting at 1."""
         return self._delivery.attempt

@@ -262,7 +262,7 @@ class Leases:
 
     def _hold(self, feed: Feed, event: SyncDelivery) -> Lease | None:
         """Start holding an event. Return None if it repeats one that is held or was acked."""
-        identity = feed.topic, event.partition, event.since_ms, event.position
+        identity = feed.topic, event.partition, event.generation, event.position
         event.keep_alive()
         with self._lock:
             if identity in self._acked:

@@ -216,15 +216,19 @@ class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
     """A `Deliver` with events that may have crashed a consumer, for cooperative clients only.
 
     `suspicion` has one byte per event: 0 for an ordinary event, 1 if the client must `Claim` it
-    before starting it, and 2 if the client must also run it alone.
+    before starting it, and 2 if the client must also run it alone. It may be empty if all are 0.
+
+    This message also replaces `Deliver` when `since_ms` is not a time. `reset_ms` then has the time
+    of the group's creation or last reset.
     """
 
     suspicion: bytes = b""
+    reset_ms: Millis = 0
 
     @classmethod
-    def of(cls, message: Deliver, suspicion: bytes) -> DeliverSuspects:
-        """Return a copy of a delivery with the suspicion level of each event."""
-        return cls(**asdict(message), suspicion=suspicion)
+    def of(cls, message: Deliver, suspicion: bytes, reset_ms: int = 0) -> DeliverSuspects:
+        """Return a copy of a delivery with the additional fields."""
+        return cls(**asdict(message), suspicion=suspicion, reset_ms=reset_ms)
 
 
 class Claimed(Answer, frozen=True, array_like=True, tag=123):

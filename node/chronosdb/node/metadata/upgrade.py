@@ -19,7 +19,7 @@ from chronosdb.node.datadir.instance import new_instance
 from chronosdb.node.metadata.metadata import Cluster, Metadata
 from chronosdb.node.peers.rpc import RpcFailed
 from chronosdb.node.runtime.environment import Environment
-from chronosdb.raft import LEVEL_SETTING, FeatureLevel, PutClusterSettings
+from chronosdb.raft import FORKED_MS_SETTING, LEVEL_SETTING, FeatureLevel, PutClusterSettings
 from chronosdb.wal import DataDir, DiskFull
 from chronosdb.wire.errors import ChronosError, Conflict, Overloaded, Timeout
 from chronosdb.wire.messages import NodeLevel, UpgradeStatus
@@ -176,6 +176,8 @@ class Finalizer:
             # A backup from below level 4 carries no mark, but only a restored cluster begins with topics.
             is_forked = view.is_forked or (self._is_new() and bool(view.topics))
             settings |= new_instance(self._env.random, is_forked=is_forked)
+            if is_forked and level >= FeatureLevel.V5:
+                settings[FORKED_MS_SETTING] = self._env.clock.now_ms()
         await self._metadata.submit(PutClusterSettings(settings))
         logger.info("the feature level is now %d", self.level)
 

@@ -13,6 +13,7 @@ import trio
 
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.dispatcher import Dispatcher
+from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.group import Group, ignore
 from chronosdb.node.partition.delivering.withdrawal import Withdrawals
@@ -297,9 +298,9 @@ class Partition:
         if created_ms is not None:
             self._committer.stamper.created_ms = created_ms
 
-    def set_fork_id(self, fork_id: int) -> None:
+    def set_fork(self, fork: Fork) -> None:
         """Make delivery tokens differ from those of other logs. Call before opening a group."""
-        self._dispatcher.fork_id = fork_id
+        self._dispatcher.fork = fork
 
     def take_over(self, rules: GraceRules, logs_failures: Callable[[], bool]) -> None:
         """Take over the deliveries of the previous leader."""

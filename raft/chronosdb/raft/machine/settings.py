@@ -105,6 +105,8 @@ TOPIC_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
 #: The keys of `ClusterView.instance` and `ClusterView.is_forked`. They need feature level 4.
 INSTANCE_SETTING = "instance"
 FORKED_SETTING = "forked"
+#: The key of `ClusterView.forked_ms`. It needs feature level 5.
+FORKED_MS_SETTING = "forked_ms"
 
 #: Cluster-wide settings. Each reader supplies its own default.
 CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
@@ -118,6 +120,7 @@ CLUSTER_SETTINGS: Mapping[str, Bounds] = MappingProxyType(
         "feature_level": Bounds(0),
         INSTANCE_SETTING: Bounds(1),
         FORKED_SETTING: Bounds(0, 1),
+        FORKED_MS_SETTING: Bounds(0),
     }
 )
 

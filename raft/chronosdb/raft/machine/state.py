@@ -47,6 +47,7 @@ from chronosdb.raft.machine.schedules import Schedules
 from chronosdb.raft.machine.sessions import Sessions
 from chronosdb.raft.machine.settings import (
     CLUSTER_SETTINGS,
+    FORKED_MS_SETTING,
     FORKED_SETTING,
     INSTANCE_SETTING,
     Settings,
@@ -250,6 +251,9 @@ class ClusterState:
         if INSTANCE_SETTING in self._settings:  # Nodes that start together each propose one.
             settings[INSTANCE_SETTING] = self._settings[INSTANCE_SETTING]
             settings[FORKED_SETTING] = self._settings.get(FORKED_SETTING, 0)
+            settings.pop(FORKED_MS_SETTING, None)
+            if FORKED_MS_SETTING in self._settings:
+                settings[FORKED_MS_SETTING] = self._settings[FORKED_MS_SETTING]
         if settings != self._settings:
             self._settings = frozen(settings)
         return Result(Status.OK)

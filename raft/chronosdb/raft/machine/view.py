@@ -10,6 +10,7 @@ from typing import NamedTuple
 
 from chronosdb.raft.machine.features import LEVEL_SETTING
 from chronosdb.raft.machine.settings import (
+    FORKED_MS_SETTING,
     FORKED_SETTING,
     INSTANCE_SETTING,
     KAFKA_SETTINGS,
@@ -217,6 +218,11 @@ class ClusterView:
     def is_forked(self) -> bool:
         """Whether this instance began with a part of another's data, as after a restore."""
         return bool(self.settings.get(FORKED_SETTING))
+
+    @property
+    def forked_ms(self) -> int:
+        """When a forked instance began; 0 if that was below feature level 5."""
+        return self.settings.get(FORKED_MS_SETTING, 0)
 
 
 def groups_of(groups: SortedMap[tuple[str, str], GroupInfo], topic: str) -> list[GroupInfo]:

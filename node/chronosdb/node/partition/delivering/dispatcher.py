@@ -19,6 +19,7 @@ import trio
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
 from chronosdb.node.partition.delivering.expiring import Expirer
 from chronosdb.node.partition.delivering.failures import FailureWriter
+from chronosdb.node.partition.delivering.fork import Fork
 from chronosdb.node.partition.delivering.gate import Gate
 from chronosdb.node.partition.delivering.grace import GraceRules
 from chronosdb.node.partition.delivering.group import Group, ignore
@@ -89,7 +90,7 @@ class Dispatcher:
     """Delivers one partition's events to its consumer groups."""
 
     #: Changes when the log may have lost committed records, whose positions are then used again.
-    fork_id = 0
+    fork = Fork()
 
     def __init__(
         self,
@@ -234,6 +235,7 @@ class Dispatcher:
             group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
+            group.reset_ms = self.fork.reset_ms(saved.since_ms)
             group.grace_rules, group.led_ms = self.grace_rules, self._led_ms
             if group.is_recovered and saved.roster is not None:
                 group.grace.begin(saved.roster, self._recovered_end)
@@ -251,7 +253,7 @@ class Dispatcher:
 
         It is the time of the group's creation or last reset, until the log is forked.
         """
-        return self._state.groups[name].since_ms + self.fork_id
+        return self.fork.token(self._state.groups[name].since_ms)
 
     def set_policy(self, policy: RetryPolicy) -> None:
         """Set every group's retry policy. Existing leases and retries keep their deadlines."""

@@ -66,6 +66,8 @@ class Group:
     mode: str = "shared"
     #: See `Dispatcher.token`.
     token: int = 0
+    #: The time that consumers are given as `since_ms`, or 0 if the token is that time.
+    reset_ms: int = 0
     #: None unless the group is paused or limited.
     gate: Gate | None = None
     #: The members that receive this partition; at most one in an ordered group.
@@ -187,10 +189,12 @@ class Group:
 
     def send(self, member: Member, frame: Deliver, count: int) -> None:
         """Send a frame of `count` events, marking those that may have crashed a consumer."""
-        if member.cooperative and self.queue.suspects:
+        if member.cooperative and (self.queue.suspects or self.reset_ms):
             levels = bytes(map(self.queue.suspects.level, frame.positions.cast("q")))
             if any(levels):
-                frame = DeliverSuspects.of(frame, levels)
+                frame = DeliverSuspects.of(frame, levels, self.reset_ms)
+            elif self.reset_ms:
+                frame = DeliverSuspects.of(frame, b"", self.reset_ms)
         member.deliver(frame, count)
         if self.pool.sole is None:
             self.pool.end_turn(member)
