@@ -7,6 +7,7 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 from pathlib import Path
 
 import httpx
@@ -146,3 +147,11 @@ def test_the_example_passes(tmp_path, framework):
         command, cwd=tmp_path, capture_output=True, text=True, timeout=180, check=False
     )
     assert "1 passed" in done.stdout, done.stdout
+
+
+def test_an_old_time_machine_gives_a_warning_only_beside_asyncio(chronos_node, monkeypatch):
+    monkeypatch.setattr("chronosdb.testing.local_node.version", lambda _name: "2.16.0")
+    with warnings.catch_warnings(action="error"), sync.connect(chronos_node.address):
+        chronos_node.advance(seconds=1)
+    with pytest.warns(UserWarning, match="time-machine 2.16.0"):
+        asyncio.run(asyncio.to_thread(chronos_node.advance, seconds=1))

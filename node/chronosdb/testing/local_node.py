@@ -7,10 +7,12 @@ that was started in any other way.
 
 from __future__ import annotations
 
+import asyncio
 import datetime as dt
 import sys
 import threading
 import time
+import traceback
 import warnings
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
@@ -34,6 +36,15 @@ from chronosdb.wire.event import Time
 _HOST: Final = "127.0.0.1"
 _PATIENCE_S: Final = 30.0
 _POLL_S: Final = 0.005
+
+
+def _is_asyncio_running() -> bool:
+    """Tell whether any thread, except those of blocking clients, is inside an asyncio event loop."""
+    loops = {asyncio.BaseEventLoop.run_forever.__code__, asyncio.Runner.run.__code__}
+    ours = {thread.ident for thread in threading.enumerate() if thread.name.startswith("chronosdb")}
+    frames = sys._current_frames()  # noqa: SLF001 - documented, despite its name
+    stacks = [traceback.walk_stack(frames[ident]) for ident in frames.keys() - ours]
+    return any(frame.f_code in loops for stack in stacks for frame, _ in stack)
 
 
 class _BridgedMachine(Machine):
@@ -137,6 +148,12 @@ class LocalNode:
     def _advance(self, when_ms: int, wait_for: str | None) -> None:
         if self._traveller is None:
             self._begin_travel()
+        if (found := version("time-machine")).startswith(("1.", "2.")) and _is_asyncio_running():
+            warnings.warn(
+                f"time-machine {found} may also move the monotonic clock, so that `advance` ends"
+                " every asyncio timeout: install time-machine 3.0 or later",
+                stacklevel=3,
+            )
         self._call(lambda: self._advance_to(when_ms, wait_for))
 
     def _begin_travel(self) -> None:
@@ -146,12 +163,6 @@ class LocalNode:
             raise ImportError(
                 "advance needs time-machine: install ChronosDB's `testing` extra"
             ) from None
-        if (found := version("time-machine")).startswith(("1.", "2.")):
-            warnings.warn(
-                f"time-machine {found} may also move the monotonic clock, so that `advance` ends"
-                " every asyncio timeout: install time-machine 3.0 or later",
-                stacklevel=2,
-            )
         self._travel = time_machine.travel(time.time(), tick=True)
         self._traveller = self._travel.start()
 
