@@ -117,3 +117,76 @@ async def test_the_command_gives_a_webhook_headers_and_a_secret_for_calls_throug
     assert call.is_signed_with(secret)
     assert "authorization, x-shop" in created.out
     assert not any(text in created.out + created.err for text in ("letmein", secret))
+
+
+#: What nginx does with methods other than POST.
+GATEWAYS = {
+    "passes": "",
+    "refuses": "limit_except POST { deny all; }",
+    "drops": "if ($request_method != POST) { return 444; }",
+    "answers": "if ($request_method = OPTIONS) { return 204; }",
+}
+FRAMEWORKS = {
+    "flask": [*PYTHON, "gunicorn", "flask_app:app", "--threads=32", "--bind=127.0.0.1:{}"],
+    "express": [NODE_JS, str(ENDPOINTS / "express_app.js"), "{}"],
+}
+
+
+async def until_no_lag(db):
+    with trio.fail_after(120):
+        while any(group.lag for group in await db.groups("t")):  # noqa: ASYNC110
+            await trio.sleep(0.5)
+
+
+@needs(
+    NGINX and NODE_JS and (ENDPOINTS / "node_modules").exists(),
+    "needs nginx, and `npm install --no-package-lock --prefix tests/process/endpoints`",
+)
+async def test_behind_any_gateway_an_outage_is_outlasted_and_a_bad_event_dies(tmp_path):
+    ports = {name: free_port() for name in FRAMEWORKS}
+    rules = {
+        f"{framework}.{gateway}": f"{rule} proxy_pass http://127.0.0.1:{port};"
+        for framework, port in ports.items()
+        for gateway, rule in GATEWAYS.items()
+    }
+    locations = "".join(
+        f"location /{group} {{ {rule} proxy_read_timeout 700ms; }}" for group, rule in rules.items()
+    )
+    allow = "--webhook-allow", "http://127.0.0.1:*", "--webhook-allow-net", "127.0.0.1"
+    environment = os.environ | {"PYTHONPATH": str(ENDPOINTS), "HOME": str(tmp_path)}
+    async with (
+        trio.open_nursery() as nursery,
+        nginx(tmp_path, locations) as url,
+        NodeProcess(tmp_path / "data", tmp_path / "log", allow) as node,
+    ):
+        for name, words in FRAMEWORKS.items():
+            command = [word.format(ports[name]) for word in words]
+            nursery.start_soon(partial(trio.run_process, command, cwd=tmp_path, env=environment))
+            await listening(ports[name])
+        await node.start()
+        async with connect(node.address, timeout=60) as db:
+            await db.create_topic("t")
+            for group in rules:
+                await db.webhooks.create(
+                    "t",
+                    group,
+                    f"{url.replace('localhost', '127.0.0.1')}/{group}",
+                    headers={"Authorization": "Bearer letmein"},
+                    timeout=1,
+                    max_attempts=3,
+                    backoff=0.1,
+                )
+            (tmp_path / "away").touch()
+            await db.publish("t", b"{}", message_id="good")
+            await trio.sleep(10)
+            (tmp_path / "away").unlink()
+            await until_no_lag(db)
+            await db.publish("t", b"{}", message_id="bad")
+            await trio.sleep(1)
+            await until_no_lag(db)
+            letters = {(one.group, one.message_id) async for one in db.dlq.list("t")}
+        nursery.cancel_scope.cancel()
+    assert letters == {(group, "bad") for group in rules}
+    jobs = Counter((tmp_path / "jobs").read_text().splitlines())
+    assert set(jobs) == {f"{group} {name}" for group in rules for name in ("good", "bad")}
+    assert max(jobs.values()) <= 15

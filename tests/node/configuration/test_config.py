@@ -49,6 +49,7 @@ OTHER = {
     "webhook_ca": "receivers.pem",
     "webhook_proxy": "http://proxy.internal:3128",
     "webhook_proxy_auth_file": "/etc/proxy.login",
+    "webhook_checks": "false",
     "webhook_key_file": "webhook.key",
     "node_id": "n1",
     "log_level": "debug",

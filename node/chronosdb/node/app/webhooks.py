@@ -96,7 +96,13 @@ class WebhookSupport:
             # The HTTP client is slow to import.
             from chronosdb.node.frontends.webhooks.senders import Senders  # noqa: PLC0415
 
-            self._senders = Senders(service, self._env, self._tls, self._proxy_headers)
+            self._senders = Senders(
+                service,
+                self._env,
+                self._tls,
+                self._proxy_headers,
+                may_check=self._config.webhook_checks,
+            )
             nursery.start_soon(self._senders.run)
 
     async def stop(self) -> None:

@@ -188,6 +188,12 @@ class Config:
     webhook_proxy_auth_file: str = setting(
         "", PATH_OR_NOTHING, "File with USER:PASSWORD, if webhook_proxy needs a Basic login."
     )
+    webhook_checks: bool = setting(
+        "true",
+        BOOLEAN,
+        "Send OPTIONS without credentials to a failing webhook's URL, to tell an outage from a bad "
+        "event. Turn it off if a handler checks neither the method nor who is calling.",
+    )
     webhook_key_file: str = setting(
         "",
         PATH_OR_NOTHING,

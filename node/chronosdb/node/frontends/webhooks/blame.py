@@ -2,7 +2,7 @@
 
 An endpoint either *answers* about an event, with any status, or is *unavailable*: unreachable, silent,
 or responding with a status in `UNAVAILABLE`. The evidence is kept by *source*: an event's key, or the
-event itself if it has none.
+event itself if it has none. The table in `patience` decides what follows from it.
 """
 
 from __future__ import annotations
@@ -12,10 +12,14 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-#: A gateway got no answer: the standard status, and Cloudflare's.
-_GATEWAY_GAVE_UP: Final = frozenset({504, *range(520, 528), 530})
-UNAVAILABLE: Final = frozenset({408, 429, 502, 503, *_GATEWAY_GAVE_UP})
-_UNANSWERED: Final = frozenset({None, *_GATEWAY_GAVE_UP})
+from chronosdb.node.frontends.webhooks import patience
+from chronosdb.node.frontends.webhooks.patience import Finding, Situation
+from chronosdb.node.frontends.webhooks.statuses import (
+    COME_BACK_LATER,
+    UNANSWERED,
+    Result,
+    status_of,
+)
 
 #: The endpoint is down once this many sources have failed in a row, or connections to it.
 _DOWN_AFTER: Final = 3
@@ -34,15 +38,17 @@ class Failure(NamedTuple):
     source: Hashable
     event: Hashable
     attempt: int
-    #: None if no response came.
-    status: int | None
+    result: Result
     #: Whether the response asks for fewer calls, with 429 or `Retry-After`.
     asks_for_pause: bool
     #: Whether the endpoint was answering when the call began.
     was_up: bool
-    #: Whether it answered a request without an event just before the call.
-    was_checked: bool
+    #: What a check showed just before the call.
+    finding: Finding
+    #: Whether it timed out while the server may have been busy with another event.
+    was_blocked: bool
     started_s: float
+    timeout_s: float
 
 
 class Verdict(NamedTuple):
@@ -68,8 +74,7 @@ class _Record:
     last_s: float = 0.0
     #: Whether other sources were answered during these failures.
     is_suspect: bool = False
-    #: Whether the last failure was a request that was left unanswered.
-    is_unanswered: bool = False
+    last_result: Result | None = None
 
 
 class Blame:
@@ -86,6 +91,8 @@ class Blame:
         self._events: set[Hashable] = set()
         self._not_sent = 0
         self._failing_since_s: float | None = None
+        #: Up to two of those sources, including the suspects that `_sources` leaves out.
+        self._all_sources: set[Hashable] = set()
 
     @property
     def is_down(self) -> bool:
@@ -119,9 +126,14 @@ class Blame:
             return 0.0
         return min(max((now_s - record.since_s) / 2, 2 * _KEY_PAUSE_S), _WAIT_MAX_S)
 
-    def needs_check(self, source: Hashable) -> bool:
-        """Tell whether only a request without an event can show that the next failure is no outage."""
-        return self.awaits_answer(source) and self._is_alone(self._records[source])
+    def failure_to_check(self, source: Hashable, now_s: float, timeout_s: float) -> Result | None:
+        """Return a source's last failure, if a check would decide whether its repetition counts."""
+        if not self.awaits_answer(source):
+            return None
+        record = self._records[source]
+        situation = self._situation_without_answers(record)
+        is_open = patience.depends_on_check(situation, now_s - record.since_s, timeout_s)
+        return record.last_result if is_open else None
 
     def awaits_answer(self, source: Hashable) -> bool:
         """Tell whether a source has failed, and the endpoint has answered nothing since."""
@@ -147,6 +159,7 @@ class Blame:
         if self._failing_since_s is not None:
             self._sources.clear()
             self._events.clear()
+            self._all_sources.clear()
             self._not_sent, self._failing_since_s = 0, None
 
     def not_sent(self, now_s: float) -> None:
@@ -170,15 +183,31 @@ class Blame:
             self._sources.add(failure.source)
         if len(self._events) < _DOWN_AFTER:
             self._events.add(failure.event)
-        record.is_unanswered = failure.status in _UNANSWERED
-        is_singled_out = failure.was_checked and self._is_alone(record)
-        is_to_blame = is_singled_out or (is_repeat and is_contradicted and failure.was_up)
-        counts = failure.attempt > 1 and failure.status != 429 and is_to_blame
+        if len(self._all_sources) < 2:
+            self._all_sources.add(failure.source)
+        record.last_result = failure.result
+        if is_repeat and is_contradicted and failure.was_up:
+            situation = Situation.OTHERS_PASS
+        else:
+            situation = self._situation_without_answers(record)
+        # The check was chosen when the call began, so the table is read as of that time.
+        failing_s = max(failure.started_s - record.since_s, 0.0)
+        rows = [situation, Situation.BEHIND_ANOTHER] if failure.was_blocked else [situation]
+        is_to_blame = all(
+            patience.counts(row, failure.finding, failing_s, failure.timeout_s) for row in rows
+        )
+        counts = failure.attempt > 1 and status_of(failure.result) != 429 and is_to_blame
         return Verdict(counts, self._is_general(failure, record), self._delay_s(failure, now_s))
 
-    def _is_alone(self, record: _Record) -> bool:
-        """Without other traffic, only a request that was left unanswered points at its event."""
-        return record.is_unanswered and len(self._events) < _DOWN_AFTER and not self._not_sent
+    def _situation_without_answers(self, record: _Record) -> Situation:
+        """Return the situation of a source when no other call shows that the endpoint works."""
+        assert record.last_result is not None
+        status = status_of(record.last_result)
+        if self._not_sent or status in COME_BACK_LATER:
+            return Situation.OUTAGE
+        if len(self._events) < _DOWN_AFTER:
+            return Situation.ALONE_UNANSWERED if status in UNANSWERED else Situation.ALONE_BROKEN
+        return Situation.ONE_KEY if len(self._all_sources) == 1 else Situation.OUTAGE
 
     def _is_general(self, failure: Failure, record: _Record) -> bool:
         if failure.asks_for_pause:

@@ -43,6 +43,8 @@ class Dialer:
     tls: ssl.SSLContext | None
     #: The headers that log in at the proxy, if it needs any.
     proxy_headers: Headers = field(default_factory=list, repr=False)
+    #: Whether endpoints may be sent requests without an event; see `endpoint`.
+    may_check: bool = True
 
     def forwards(self, origin: Origin) -> bool:
         """Tell whether requests are addressed to the proxy. Most proxies tunnel only https."""

@@ -1,6 +1,6 @@
 """The requests of one call: its POST, and the checks that explain an ambiguous result.
 
-A *check* is an OPTIONS request without an event. What fails for it too is not the event's fault.
+A *check* is an OPTIONS request without an event or credentials. No endpoint has to answer it.
 """
 
 from __future__ import annotations
@@ -8,10 +8,12 @@ from __future__ import annotations
 from typing import Final
 
 from chronosdb.node.api.webhooks.targets import Target
-from chronosdb.node.frontends.webhooks.blame import UNAVAILABLE
+from chronosdb.node.frontends.webhooks import statuses
 from chronosdb.node.frontends.webhooks.connections import Connections
-from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response, TimedOut
+from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
+from chronosdb.node.frontends.webhooks.patience import Finding
 from chronosdb.node.frontends.webhooks.request import Headers, check_headers, head_bytes, shortened
+from chronosdb.node.frontends.webhooks.statuses import Result, status_of
 
 _CHECK_S_MAX: Final = 10.0
 #: tinyproxy's status for an endpoint that it cannot reach.
@@ -19,68 +21,76 @@ _FROM_PROXY: Final = 500
 _HEAD_TOO_LARGE: Final = 431
 #: What nginx, Tomcat and others say instead, and also of other faults.
 _BAD_REQUEST: Final = frozenset({400, 413, 494})
+#: Some servers just hang up, which a gateway reports as 502.
+_HUNG_UP: Final = frozenset({None, statuses.BAD_GATEWAY})
 
 
 class Endpoint:
     """A webhook's endpoint, with the settings that it had when a call began."""
 
-    def __init__(self, connections: Connections, target: Target) -> None:
+    def __init__(self, connections: Connections, target: Target, *, may_check: bool) -> None:
         self._connections = connections
         self._target = target
+        self._may_check = may_check
         #: Whether `post` had to leave out some of the event's headers.
         self.has_refused_size = False
 
-    async def post(self, headers: Headers, body: bytes) -> Response:
-        """Send an event, and again with fewer headers if their size is refused. Raises NoResponse."""
-        try:
-            response = await self._post(headers, body)
-        except (NotSent, TimedOut):
-            raise
-        except NoResponse:  # Some servers just hang up.
-            if (fewer := await self._shortened(headers, None)) is None:
-                raise
-        else:
-            if response.status < 400:
-                return response
-            if (fewer := await self._shortened(headers, response.status)) is None:
-                return response
+    async def post(self, headers: Headers, body: bytes, *, is_retry: bool) -> Result:
+        """Send an event, and again with fewer headers if their size is refused."""
+        timeout_s = self._target.timeout_ms / 1000
+        result = await self._request(b"POST", headers, body, timeout_s)
+        if isinstance(result, Response) and result.status < 400:
+            return result
+        if isinstance(result, NotSent) or statuses.is_timeout(result):
+            return result
+        fewer = shortened(headers, self._target.path)
+        if fewer is None or not await self._refuses_size(headers, result, is_retry=is_retry):
+            return result
         self.has_refused_size = True
-        return await self._post(fewer, body)
+        return await self._request(b"POST", fewer, body, timeout_s)
 
-    async def answers(self) -> bool:
-        """Tell whether the endpoint itself responds to a check, with whatever status."""
-        status = await self._check()
-        return not (status is None or status in UNAVAILABLE or self.may_be_outage(status))
+    async def check(self, failure: Result) -> Finding:
+        """Find out whether the endpoint is there, after a call that ended with `failure`."""
+        if not self._may_check:
+            return Finding.UNCLEAR
+        result = await self._check()
+        if self.may_be_outage(status_of(result)):
+            return Finding.AWAY
+        return statuses.finding(result, failure)
 
-    def may_be_outage(self, status: int) -> bool:
+    def may_be_outage(self, status: int | None) -> bool:
         """Tell whether a status can be the proxy's, for an endpoint that it cannot reach."""
         is_forwarded = self._connections.forwards(self._target.origin)
         return is_forwarded and status == _FROM_PROXY
 
-    async def _shortened(self, headers: Headers, status: int | None) -> Headers | None:
-        """Return fewer headers if their size has caused a failure."""
-        fewer = shortened(headers, self._target.path)
-        if fewer is None or status == _HEAD_TOO_LARGE:
-            return fewer
-        if status not in _BAD_REQUEST and await self._check() == status:
-            return None
-        return fewer if await self._check(head_bytes(headers)) == status else None
+    async def _refuses_size(self, headers: Headers, failure: Result, *, is_retry: bool) -> bool:
+        """Tell whether the size of the headers is the likely cause of a failure."""
+        status = status_of(failure)
+        if status == _HEAD_TOO_LARGE:
+            return True
+        # Where checks tell nothing, an event without some headers is better than a dead letter.
+        is_plausible = status in _BAD_REQUEST or (status in _HUNG_UP and is_retry)
+        if not self._may_check:
+            return is_plausible
+        if status not in _BAD_REQUEST and status_of(await self._check()) == status:
+            return is_plausible and status is None  # A gateway may hang up on all checks.
+        padded = await self._check(head_bytes(headers))
+        if status_of(padded) == status:
+            return True
+        return is_plausible and statuses.finding(padded, failure) is not Finding.ALIVE
 
-    async def _post(self, headers: Headers, body: bytes) -> Response:
-        target = self._target
-        return await self._connections.request(
-            b"POST", target.origin, target.path, headers, body, timeout_s=target.timeout_ms / 1000
-        )
+    async def _check(self, size: int = 0) -> Result:
+        """Send a check whose headers are padded to `size`."""
+        timeout_s = min(self._target.timeout_ms / 1000, _CHECK_S_MAX)
+        return await self._request(b"OPTIONS", check_headers(size), b"", timeout_s)
 
-    async def _check(self, size: int = 0) -> int | None:
-        """Return the status of a check whose headers are padded to `size`; None if none comes."""
+    async def _request(
+        self, method: bytes, headers: Headers, body: bytes, timeout_s: float
+    ) -> Result:
         target = self._target
-        headers = check_headers(target, size)
-        timeout_s = min(target.timeout_ms / 1000, _CHECK_S_MAX)
         try:
-            response = await self._connections.request(
-                b"OPTIONS", target.origin, target.path, headers, b"", timeout_s=timeout_s
+            return await self._connections.request(
+                method, target.origin, target.path, headers, body, timeout_s=timeout_s
             )
-        except NoResponse:
-            return None
-        return response.status
+        except NoResponse as error:
+            return error.with_traceback(None)

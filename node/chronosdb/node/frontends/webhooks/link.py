@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 import h11
@@ -40,6 +41,8 @@ class Response(NamedTuple):
     retry_after: bytes
     #: Why the body of a 2xx was not read to its end; empty if it was.
     unfinished: str = ""
+    #: With names in lower case.
+    headers: Sequence[tuple[bytes, bytes]] = ()
 
 
 class Link:
@@ -93,7 +96,7 @@ class Link:
             if http.our_state is h11.DONE:
                 http.start_next_cycle()
         values = (value for name, value in head.headers if name == b"retry-after")
-        return Response(status, next(values, b""), unfinished)
+        return Response(status, next(values, b""), unfinished, head.headers)
 
     async def tunnel(self, authority: bytes, headers: Headers) -> int:
         """Ask a proxy to connect this stream to a host and port, and return its status."""

@@ -11,6 +11,7 @@ from email.utils import parsedate_to_datetime
 from typing import Final
 
 from chronosdb.node.frontends.webhooks.blame import Blame
+from chronosdb.node.frontends.webhooks.line import Line
 
 #: The pause after a failure, which also slows a webhook whose concurrency is 1.
 _PAUSE_S: Final = 0.25
@@ -29,6 +30,7 @@ class Pace:
 
     def __init__(self, limit: int) -> None:
         self.blame = Blame()
+        self.line = Line()
         #: How often the concurrency was halved.
         self.slowdowns = 0
         self._limit = limit

@@ -110,9 +110,12 @@ def request_headers(target: Target, event: Delivery, now_ms: int) -> Headers:
     return list(headers.items())
 
 
-def check_headers(target: Target, size: int) -> Headers:
-    """Return the headers of a request without an event, padded to at least `size` bytes."""
-    headers = [(b"user-agent", WEBHOOK_AGENT.encode()), *target.headers.pairs]
+def check_headers(size: int) -> Headers:
+    """Return the headers of a request without an event, padded to at least `size` bytes.
+
+    The webhook's own headers are left out, because their credentials could let it run the job.
+    """
+    headers = [(b"user-agent", WEBHOOK_AGENT.encode())]
     if (missing := size - head_bytes(headers)) > 0:
         headers.append((b"chronos-padding", b"x" * missing))
     return headers

@@ -16,14 +16,17 @@ from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Lease, Pull
 from chronosdb.node.api.service import Session
 from chronosdb.node.api.webhooks.targets import GONE_REASON, Target
 from chronosdb.node.frontends.webhooks import pace
-from chronosdb.node.frontends.webhooks.blame import UNAVAILABLE, Failure
+from chronosdb.node.frontends.webhooks.blame import Failure
 from chronosdb.node.frontends.webhooks.capacity import CallMemory
 from chronosdb.node.frontends.webhooks.connections import Connections
 from chronosdb.node.frontends.webhooks.dialer import Dialer
 from chronosdb.node.frontends.webhooks.endpoint import Endpoint
 from chronosdb.node.frontends.webhooks.leases import Leases, Settlement
+from chronosdb.node.frontends.webhooks.line import Place
 from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
+from chronosdb.node.frontends.webhooks.patience import SHORT_TIMEOUTS, Finding
 from chronosdb.node.frontends.webhooks.request import Delivery, deliveries, request_headers
+from chronosdb.node.frontends.webhooks.statuses import UNAVAILABLE, Result, is_timeout, status_of
 from chronosdb.node.runtime.backoff import Backoff
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
@@ -63,7 +66,8 @@ class _Call(NamedTuple):
     #: What was known when it began.
     slowdowns: int
     was_up: bool
-    was_checked: bool
+    finding: Finding
+    place: Place
     #: Whether its source had failed, and nothing had been answered since.
     was_in_outage: bool
     started_s: float
@@ -82,6 +86,8 @@ class WebhookSender:
         self._name = f"{target.topic}/{target.group}"
         self._session = session
         self._connections = Connections(dialer, self._name)
+        self._may_check = dialer.may_check
+        self._has_reported_checks = False
         self._env = env
         self._pace = pace.Pace(target.concurrency)
         self._memory = memory
@@ -251,32 +257,54 @@ class WebhookSender:
         if wait_s := blame.skip_s(event.source, now_s):
             return _put_off(wait_s, _KEY_WAITS)
         target, its_pace = self.target, self._pace
-        endpoint = Endpoint(self._connections, target)
+        endpoint = Endpoint(self._connections, target, may_check=self._may_check)
+        is_retry = event.lease.attempt > 1
+        timeout_s = target.timeout_ms / 1000
         blame.begin(event.source)
         try:
-            needs_check = event.lease.attempt > 1 and blame.needs_check(event.source)
-            is_checked = needs_check and await endpoint.answers()
+            # A failure that is not checked must not count where a check could have excused it.
+            finding = Finding.AWAY
+            failure = blame.failure_to_check(event.source, now_s, timeout_s)
+            if is_retry and failure is not None:
+                finding = await self._check(endpoint, failure)
+            if finding is Finding.ALIVE:
+                its_pace.line.clear()
+            started_s = trio.current_time()
             call = _Call(
                 its_pace,
                 endpoint,
                 event,
                 slowdowns=its_pace.slowdowns,
                 was_up=blame.is_up,
-                was_checked=is_checked,
+                finding=finding,
+                place=its_pace.line.join(event.identity, started_s, SHORT_TIMEOUTS * timeout_s),
                 was_in_outage=blame.awaits_answer(event.source),
-                started_s=trio.current_time(),
+                started_s=started_s,
             )
             headers = request_headers(target, event, self._env.clock.now_ms())
-            response = await endpoint.post(headers, event.payload)
-        except NotSent as error:
-            self._not_sent(call, str(error), 0)
-            # The event is the next probe too, so it arrives as soon as possible.
-            return Settlement("nack", 0, self._last_error, counts=False)
-        except NoResponse as error:
-            return self._unavailable(call, str(error), None, 0)
+            result = await endpoint.post(headers, event.payload, is_retry=is_retry)
         finally:
             blame.end(event.source)
-        return await self._judge(call, response)
+        if not is_timeout(result):
+            its_pace.line.clear(call.place)
+        if isinstance(result, NotSent):
+            self._not_sent(call, str(result), 0)
+            # The event is the next probe too, so it arrives as soon as possible.
+            return Settlement("nack", 0, self._last_error, counts=False)
+        if isinstance(result, NoResponse):
+            return self._unavailable(call, str(result), result, 0)
+        return await self._judge(call, result)
+
+    async def _check(self, endpoint: Endpoint, failure: Result) -> Finding:
+        finding = await endpoint.check(failure)
+        if finding is Finding.UNCLEAR and self._may_check and not self._has_reported_checks:
+            self._has_reported_checks = True
+            logger.warning(
+                "webhook %s: a gateway may be answering or dropping OPTIONS requests, so only other"
+                " events or the passing of time can tell an outage from a bad event",
+                self._name,
+            )
+        return finding
 
     async def _judge(self, call: _Call, response: Response) -> Settlement:
         status = response.status
@@ -294,8 +322,10 @@ class WebhookSender:
         reason = f"HTTP {status}" + (" (redirects are not followed)" if status // 100 == 3 else "")
         wait_s = pace.retry_after_s(response.retry_after, self._env.clock.now_ms())
         may_be_outage = call.endpoint.may_be_outage(status)
-        if status in UNAVAILABLE or (may_be_outage and not await call.endpoint.answers()):
-            return self._unavailable(call, reason, status, wait_s)
+        if status in UNAVAILABLE or (
+            may_be_outage and await call.endpoint.check(response) in {Finding.AWAY, Finding.SILENT}
+        ):
+            return self._unavailable(call, reason, response, wait_s)
         if status == 410 and call.event.identity not in self._gone_events:
             return await self._gone(call, reason)
         self._answered(call, "rejected")
@@ -317,21 +347,21 @@ class WebhookSender:
         call.pace.slow_down(call.slowdowns, now_s, wait_s, is_repeat=False)
         self._note_unavailable(call, reason, was_down=was_down)
 
-    def _unavailable(
-        self, call: _Call, reason: str, status: int | None, wait_s: float
-    ) -> Settlement:
+    def _unavailable(self, call: _Call, reason: str, result: Result, wait_s: float) -> Settlement:
         blame, event, now_s = call.pace.blame, call.event, trio.current_time()
         was_down, attempt = blame.is_down, event.lease.attempt
-        asks_for_pause = status == 429 or wait_s > 0
+        asks_for_pause = status_of(result) == 429 or wait_s > 0
         failure = Failure(
             event.source,
             event.identity,
             attempt,
-            status,
+            result,
             asks_for_pause,
             call.was_up and not call.was_in_outage,
-            call.was_checked,
+            call.finding,
+            is_timeout(result) and call.pace.line.is_blocked(call.place),
             call.started_s,
+            self.target.timeout_ms / 1000,
         )
         verdict = blame.failed(failure, now_s)
         if verdict.is_general:

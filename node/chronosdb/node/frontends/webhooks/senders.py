@@ -31,12 +31,20 @@ class Senders:
     """Starts, updates and stops senders as the metadata changes."""
 
     def __init__(
-        self, service: Service, env: Environment, tls: ssl.SSLContext | None, proxy_headers: Headers
+        self,
+        service: Service,
+        env: Environment,
+        tls: ssl.SSLContext | None,
+        proxy_headers: Headers,
+        *,
+        may_check: bool,
     ) -> None:
         self._service = service
         self._targets = service.webhook_targets
         self._targets.sender_status = self._status
-        self._dialer = Dialer(env.network, self._targets.destinations, tls, proxy_headers)
+        self._dialer = Dialer(
+            env.network, self._targets.destinations, tls, proxy_headers, may_check
+        )
         self._env = env
         self._memory = CallMemory()
         self._concurrency_max = CALLS_MAX
