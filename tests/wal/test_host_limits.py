@@ -93,11 +93,38 @@ def test_a_forbidden_quota_call_is_reported_once(monkeypatch, caplog):
     assert caplog.text.count("quotactl_fd") == 1
 
 
-@pytest.mark.parametrize(
-    ("inodes", "free", "left"), [(9000, 0, 0), (9000, 5000, 2**40), (0, 0, 2**40)]
-)
-def test_a_volume_without_free_inodes_is_full(inodes, free, left, monkeypatch):
-    stats = SimpleNamespace(f_bavail=2**28, f_frsize=4096, f_files=inodes, f_favail=free)
+TIB = 2**40
+#: The fields f_frsize, f_bavail, f_files and f_favail of statvfs(3), and the bytes that they leave.
+#: overlayfs passes on the fields of its upper file system (`ovl_statfs`).
+VOLUMES = {
+    "ext4, or overlayfs on it": (4096, 2**28, 9000, 5000, TIB),
+    "ext4 without free inodes": (4096, 2**28, 9000, 0, 0),
+    # `btrfs_statfs` leaves the inode counts at 0.
+    "btrfs, or overlayfs on it": (4096, 2**28, 0, 0, TIB),
+    "btrfs without room for metadata": (4096, 0, 0, 0, 0),
+    # `ceph_statfs` has blocks of 4 MiB, the objects in use as the total, and -1 free inodes.
+    "CephFS": (2**22, 2**18, 28_556, -1, TIB),
+    "CephFS, empty": (2**22, 2**18, 0, -1, TIB),
+    "CephFS, with unsigned counts": (2**22, 2**18, 28_556, 2**64 - 1, TIB),
+    "CephFS, full": (2**22, 0, 28_556, -1, 0),
+    # `nfs_statfs` copies the counts of the server, whatever its file system.
+    "NFS of ext4": (2**20, 2**20, 9000, 5000, TIB),
+    "NFS of ext4 without free inodes": (2**20, 2**20, 9000, 0, 0),
+    "NFS of btrfs": (2**20, 2**20, 0, 0, TIB),
+    "NFS of CephFS": (2**20, 2**20, 28_556, -1, TIB),
+    "NFS with unknown counts": (2**20, 2**20, -1, -1, TIB),
+    # `zfs_statvfs` has a free inode for each 512 free bytes, and adds those in use for the total.
+    "ZFS": (2**17, 2**23, 2**31 + 100, 2**31, TIB),
+    "ZFS, nearly full": (2**17, 8, 2048 + 100, 2048, 2**20),
+}
+
+
+@pytest.mark.parametrize("volume", VOLUMES)
+def test_free_space_is_read_as_each_file_system_reports_it(volume, monkeypatch):
+    block_bytes, blocks, inodes, free_inodes, left = VOLUMES[volume]
+    stats = SimpleNamespace(
+        f_frsize=block_bytes, f_bavail=blocks, f_files=inodes, f_favail=free_inodes
+    )
     monkeypatch.setattr(os, "statvfs", lambda _path: stats)
     monkeypatch.setattr(os_disk, "quotas_in_use", lambda: False)
     assert OsDisk().free_bytes("/") == left

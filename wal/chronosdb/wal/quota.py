@@ -43,9 +43,10 @@ def quotas_in_use() -> bool:
 def inodes_left(limit: int, free: int) -> list[int]:
     """Express a shortage of inodes in bytes, so that it is handled like any other full disk.
 
-    The result is empty if there is no shortage. A `limit` of 0 means none, as on Btrfs.
+    The result is empty if there is no shortage. Btrfs reports no limit with a `limit` of 0. CephFS
+    sets all bits of `free`, which Python reads as -1.
     """
-    return [max(free, 0) * _INODE_BYTES] if limit and free < _FEW_INODES else []
+    return [free * _INODE_BYTES] if limit > 0 and 0 <= free < _FEW_INODES else []
 
 
 def quotas_left(fd: int) -> list[int]:
@@ -61,7 +62,7 @@ def quotas_left(fd: int) -> list[int]:
         # A soft limit turns hard when its grace period ends.
         left += [max(limit * _BLOCK_BYTES - used, 0) for limit in (hard, soft) if limit]
         for limit in inode_limits:
-            left += inodes_left(limit, limit - inodes)
+            left += inodes_left(limit, max(limit - inodes, 0))
     return left
 
 
