@@ -1,5 +1,6 @@
 # Targets create .venv on first use. Start with `make demo` or `make test`.
 # They take the first suitable Python, or the one in `make PYTHON=python3.12 ...`.
+# macOS has GNU make 3.81, so this file uses nothing newer.
 PYTHON ?=
 VENV := .venv
 BIN := $(VENV)/bin
@@ -11,7 +12,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast soak check format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load upgrade-test compat lowest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast soak check platforms format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load upgrade-test compat lowest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -24,7 +25,7 @@ $(READY): requirements.lock pyproject.toml
 	touch $@
 
 demo: $(READY) ## run a node, fire events, kill -9 it and check the guarantees; then show the dashboard
-	$(BIN)/chronos demo $(if $(MAKE_TERMOUT),--stay)
+	if [ -t 1 ]; then $(BIN)/chronos demo --stay; else $(BIN)/chronos demo; fi
 
 cluster: $(READY) ## run three local nodes, kill -9 one and check for loss; Ctrl-C stops them
 	$(BIN)/chronos demo --cluster
@@ -43,6 +44,9 @@ check: $(READY) ## check formatting, lint, types and import layers
 	$(BIN)/ruff check .
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+
+platforms: $(READY) ## check the types for macOS and Windows, and run chronosdb.testing without what Windows lacks
+	$(BIN)/python -m tests.platforms
 
 format: $(READY) ## fix formatting and imports
 	$(BIN)/ruff check --fix --exit-zero .
@@ -93,7 +97,7 @@ cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: mak
 upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade
 
-compat: $(READY) ## run the released versions' own tests against this one (about 15 minutes)
+compat: $(READY) ## run the released versions' own tests against this one (about 25 minutes)
 	$(BIN)/python -m tests.compat
 
 lowest: $(READY) ## run each extra's tests on the lowest versions that it allows

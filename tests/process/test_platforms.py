@@ -3,6 +3,7 @@
 import errno
 import fcntl
 import os
+import signal
 import subprocess
 import sys
 from pathlib import Path
@@ -40,6 +41,21 @@ async def test_without_linux_a_node_serves_metrics_and_says_what_it_lacks(tmp_pa
         assert await node.stop() == 0
         assert "this is not Linux" in node.log_text()
         assert "asynchronous fsync is unavailable" in node.log_text()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("like_macos")
+def test_without_linux_a_worker_process_ends_when_its_supervisors_pipe_closes():
+    program = (
+        "import time; from chronosdb.node.worker import exit_on_pipe_close;"
+        " exit_on_pipe_close(0); print(flush=True); time.sleep(30)"
+    )
+    command = [sys.executable, "-c", program]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as worker:
+        worker.stdout.readline()
+        assert worker.poll() is None
+        worker.stdin.close()
+        assert worker.wait() == -signal.SIGKILL
 
 
 @pytest.mark.slow

@@ -1,11 +1,20 @@
-"""A script that runs `chronosdb.testing` after removing what macOS or Windows lack."""
+"""A script that runs `chronosdb.testing` after removing what macOS or Windows lack.
+
+Its arguments are further names to remove from the system's modules.
+"""
 
 import asyncio  # noqa: F401 - like trio, it chooses its system calls by platform when imported
 import ctypes
 import os
+import select
+import selectors
 import signal
 import socket
 import sys
+import time
+import urllib.request
+from functools import partial
+from types import SimpleNamespace
 
 import numpy as np  # noqa: F401
 import prometheus_client  # noqa: F401
@@ -19,14 +28,34 @@ MISSING = {
     signal: "SIGHUP SIGKILL SIGIO SIGUSR1 SIGQUIT",
     socket: "MSG_DONTWAIT TCP_USER_TIMEOUT TCP_QUICKACK",
     ctypes: "CDLL PyDLL",
+    time: "CLOCK_BOOTTIME CLOCK_MONOTONIC clock_gettime clock_gettime_ns",
+    select: "epoll poll",
 }
 
 
-async def main() -> None:
+def remove_names() -> None:
+    # These two choose other calls on other systems.
+    trio._core._io_epoll.select = selectors.select = SimpleNamespace(**vars(select))
+    socket.socketpair = partial(socket.socketpair, socket.AF_UNIX)  # Windows has a substitute.
     for module, names in MISSING.items():
-        for name in names.split():
+        for name in [*names.split(), *sys.argv[1:]]:
             vars(module).pop(name, None)
     sys.modules.update(dict.fromkeys(["plyvel", "plyvel_next", "fcntl", "resource"]))
+
+
+def use_local_node() -> None:
+    from chronosdb.client.sync import connect  # noqa: PLC0415
+    from chronosdb.testing import LocalNode  # noqa: PLC0415
+
+    with LocalNode() as node:
+        with connect(node.address, timeout=30) as db:
+            db.create_topic("t")
+            db.publish("t", b"")
+        direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        direct.open(f"{node.url}/api/v1/topics/t", timeout=30).close()
+
+
+async def use_broker() -> None:
     from chronosdb.testing import Broker  # noqa: PLC0415
 
     async with Broker() as broker, broker.connect() as db:
@@ -40,4 +69,6 @@ async def main() -> None:
 
 
 if __name__ == "__main__":
-    trio.run(main, clock=trio.testing.MockClock(autojump_threshold=0))
+    remove_names()
+    trio.run(use_broker, clock=trio.testing.MockClock(autojump_threshold=0))
+    use_local_node()

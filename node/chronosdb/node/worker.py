@@ -21,6 +21,7 @@ from chronosdb.node.app.node import Node, StartedNode
 from chronosdb.node.configuration.config import Config, node_command
 from chronosdb.node.main import run_service
 from chronosdb.node.runtime import gc_tuning
+from chronosdb.node.runtime.threads import start_daemon
 from chronosdb.node.workers.ready_message import HEARTBEAT, HEARTBEAT_S, ReadyMessage
 
 
@@ -53,15 +54,19 @@ def exit_on_pipe_close(pipe: int) -> None:
 
     The exit is immediate: acknowledged writes are on disk, and the next supervisor needs the ports
     and directories. An unhandled signal works even if the event loop is stuck. PR_SET_PDEATHSIG is
-    unsuitable because it tracks the parent thread rather than the parent process.
+    unsuitable because it tracks the parent thread rather than the parent process. macOS and the
+    BSDs ignore SIGIO by default, so a thread watches the pipe as well.
     """
+    start_daemon("supervisor pipe", lambda: _exit_at_end(pipe))
     signal.signal(signal.SIGIO, signal.SIG_DFL)
     fcntl.fcntl(pipe, fcntl.F_SETOWN, os.getpid())
     flags = fcntl.fcntl(pipe, fcntl.F_GETFL)
     fcntl.fcntl(pipe, fcntl.F_SETFL, flags | os.O_ASYNC)
-    # The pipe may already be closed. Nothing is ever written, so readable means closed.
-    if select.select([pipe], [], [], 0)[0]:
-        os.kill(os.getpid(), signal.SIGIO)
+
+
+def _exit_at_end(pipe: int) -> None:
+    select.select([pipe], [], [])  # Nothing is ever written, so readable means closed.
+    os.kill(os.getpid(), signal.SIGKILL)
 
 
 def _run(config: Config) -> None:

@@ -5,6 +5,7 @@ import fcntl
 import os
 import select
 import selectors
+import signal
 import socket
 import sys
 import time
@@ -21,6 +22,13 @@ MISSING = {
     ctypes: "PyDLL",
 }
 _fcntl = fcntl.fcntl
+_set_handler = signal.signal
+
+
+def set_handler(number, handler):
+    """By default, macOS discards SIGIO."""
+    is_discarded = number == signal.SIGIO and handler == signal.SIG_DFL
+    return _set_handler(number, signal.SIG_IGN if is_discarded else handler)
 
 
 def hide_proc(event, arguments):
@@ -39,4 +47,6 @@ for module, names in MISSING.items():
         vars(module).pop(name, None)
 fcntl.F_FULLFSYNC = 51
 fcntl.fcntl = fcntl_with_full_fsync
+signal.signal(signal.SIGIO, signal.SIG_IGN)
+signal.signal = set_handler
 sys.addaudithook(hide_proc)

@@ -52,7 +52,7 @@ class AsyncFsync:
         if self._syscall(*self._get_event) != 0:
             raise _last_error("io_getevents")
         self._done: OnEnded | None = None
-        self._ended_fd = os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+        self._ended_fd = _new_eventfd()
         poller.add(self._ended_fd, self._ended, edge_triggered=True)
 
     def start(self, fd: int, done: OnEnded) -> None:
@@ -75,3 +75,10 @@ class AsyncFsync:
 def _last_error(call: str) -> OSError:
     code = ctypes.get_errno()
     return OSError(code, f"{call}: {os.strerror(code)}")
+
+
+def _new_eventfd() -> int:
+    if sys.platform == "linux":
+        return os.eventfd(0, os.EFD_NONBLOCK | os.EFD_CLOEXEC)
+    else:  # noqa: RET505 - mypy skips only the branch for another platform
+        raise OSError(errno.ENOSYS, "this is not Linux")

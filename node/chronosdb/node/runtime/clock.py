@@ -31,13 +31,13 @@ _UNCHECKED_MS: Final = 100
 _COMPARISON_NS: Final = 2_000_000
 _COMPARISONS_MAX: Final = 8
 _FOREVER_NS: Final = 2**96
-#: Unlike Linux's monotonic clock, these count a suspend.
-_STEADY_CLOCK: Final = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 
 
 def system_clock() -> Clock:
     """Return the clock of a real node."""
-    return Clock(time.time_ns, lambda: time.clock_gettime_ns(_STEADY_CLOCK))
+    # Unlike Linux's monotonic clock, both of these count a suspend.
+    steady_clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
+    return Clock(time.time_ns, lambda: time.clock_gettime_ns(steady_clock))
 
 
 class Clock:

@@ -6,9 +6,13 @@ import logging
 from contextlib import suppress
 from typing import Final
 
-# Windows lacks this module. It runs only in-memory nodes, which open no descriptors.
-with suppress(ModuleNotFoundError):
+# Windows lacks this module. It runs only the nodes of `chronosdb.testing`, which open no files.
+try:
     import resource
+except ModuleNotFoundError:
+    _HAS_LIMIT = False
+else:
+    _HAS_LIMIT = True
 
 logger = logging.getLogger(__name__)
 
@@ -42,6 +46,8 @@ def is_reserved(descriptor: int, *, monitoring: bool = False) -> bool:
     The system hands out the lowest free number, so a high one means that all below it are in use.
     Health and metrics connections (`monitoring`) may use half of the reserved descriptors.
     """
+    if not _HAS_LIMIT:
+        return False
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if limit == resource.RLIM_INFINITY:
         return False

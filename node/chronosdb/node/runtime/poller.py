@@ -20,6 +20,7 @@ from chronosdb.node.runtime.signal import Signal
 
 _BUFFER_BYTES: Final = 256 * 1024
 _READABLE: Final[int] = getattr(select, "EPOLLIN", selectors.EVENT_READ)
+_EDGE_TRIGGERED: Final[int] = getattr(select, "EPOLLET", 0)
 
 #: Takes the callback that resumes a task, and calls it now or later.
 Defer: TypeAlias = Callable[[Callable[[], None]], None]
@@ -74,7 +75,7 @@ class Poller:
 
         If `edge_triggered`, it is called once for each signal, and so need not read the descriptor.
         """
-        self._epoll.register(fd, _READABLE | (select.EPOLLET if edge_triggered else 0))
+        self._epoll.register(fd, _READABLE | (_EDGE_TRIGGERED if edge_triggered else 0))
         self._watches[fd] = _Watch(on_readable)
 
     async def watch(self, fd: int, on_readable: Callable[[], bool], defer: Defer = call) -> None:

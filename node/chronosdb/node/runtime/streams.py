@@ -23,6 +23,7 @@ from chronosdb.node.runtime.poller import Defer, Poller, current_poller
 _READ_BYTES = 64 * 1024
 #: tcpi_retransmits, tcpi_probes and tcpi_last_ack_recv in Linux's `struct tcp_info`.
 _TCP_INFO = struct.Struct("=2xBB52xI")
+_TCP_INFO_OPTION: int | None = getattr(socket, "TCP_INFO", None)
 _RECENT_ACK_MS = 500
 
 #: Handles received data, which is valid only during the call, and returns whether it wants more.
@@ -118,10 +119,12 @@ class TcpStream(Stream):
 
     @override
     def host_answers(self) -> bool | None:
+        if _TCP_INFO_OPTION is None:
+            return None
         try:
-            info = self._socket.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            info = self._socket.getsockopt(socket.IPPROTO_TCP, _TCP_INFO_OPTION, _TCP_INFO.size)
             retransmits, probes, last_ack_ms = _TCP_INFO.unpack(info)
-        except (OSError, AttributeError, struct.error):
+        except (OSError, struct.error):
             return None
         # A receiver whose buffer is full gets window probes instead of data.
         return bool((not retransmits and probes < 2) or last_ack_ms < _RECENT_ACK_MS)

@@ -224,6 +224,7 @@ class _Worker:
     def __init__(self) -> None:
         self._calls = queue.SimpleQueue[_Call | None]()
         #: Readable when a call has finished. Closed by the thread, which may outlive this object.
+        self.ended_fd: int
         self.ended_fd, signal_fd = (os.eventfd(0),) * 2 if hasattr(os, "eventfd") else os.pipe()
         self._ended = select.poll()
         self._ended.register(self.ended_fd, select.POLLIN)
@@ -265,3 +266,8 @@ def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int, signal_fd: int
     os.close(ended_fd)
     if signal_fd != ended_fd:
         os.close(signal_fd)
+
+
+def start_daemon(name: str, work: Callable[[], None]) -> None:
+    """Run `work` in a thread that needs no event loop, and that the process does not wait for."""
+    threading.Thread(target=work, name=f"chronosdb {name}", daemon=True).start()

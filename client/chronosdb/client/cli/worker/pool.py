@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from multiprocessing.connection import Connection, wait
 from multiprocessing.process import BaseProcess
 from pathlib import Path
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from chronosdb.client import WorkerStatus
 from chronosdb.client.cli.context import App
@@ -34,6 +34,10 @@ from chronosdb.client.worker.consumer import log
 from chronosdb.client.worker.signals import on_signals
 from chronosdb.wire.text import printable
 
+if TYPE_CHECKING:
+    # On Windows, a pipe is no `Connection`.
+    from multiprocessing.connection import _ConnectionBase
+
 _POLL_S: Final = 0.1
 #: The delay before a failed process is replaced, and before one that could not even start.
 _RESTART_S: Final = 1.0
@@ -47,7 +51,7 @@ _KILLED: Final = -9
 @dataclass(slots=True)
 class _Child:
     process: BaseProcess
-    pipe: Connection
+    pipe: _ConnectionBase[Any, Any]
     started: bool = False
     status: WorkerStatus = field(default_factory=WorkerStatus)
     totals: Totals = field(default_factory=Totals)
