@@ -47,6 +47,8 @@ export function backoffMs(failures: number): number {
 export class Api {
   /** How long a request is retried. */
   readonly timeoutMs: number;
+  /** Whether some response has visibly passed a proxy. */
+  isProxied = false;
   readonly #links: readonly Link[];
   #current = 0;
   /** The feature level in the latest response; undefined until a node has responded. */
@@ -110,6 +112,8 @@ export class Api {
       const reply = await link.exchange(encode(route, request), timeoutMs);
       const result = decode(link, reply, this.#level !== undefined) as Result<R>;
       if (reply.status === 200) this.#level = reply.level;
+      this.isProxied ||= reply.isProxied;
+      if (reply.warning) console.warn("%s", `chronosdb: ${reply.warning}`);
       return result;
     } catch (error) {
       if (isRetryable(error)) moveOn();

@@ -23,6 +23,10 @@ export interface Reply {
   text: string;
   /** The cluster's feature level; 0 if the node is too old to say. */
   level: number;
+  /** Why a change that succeeded may not last. */
+  warning: string | undefined;
+  /** Whether a proxy has marked the response. */
+  isProxied: boolean;
 }
 
 const SHARED_CONNECTIONS = 32;
@@ -33,6 +37,8 @@ const RESPONSE_BYTES_MAX = 64 * 1024 * 1024;
 /** A timer that is this late shows that the event loop was blocked. */
 const BLOCKED_MS = 100;
 const TLS_FAILURE = /CERT|^EPROTO$|^ERR_(TLS|SSL)_|^UNABLE_TO_/;
+/** A node sends this in `Server`, or no such header. */
+const NODE_SERVER = "hypercorn";
 const NOT_CONNECTED = ["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN"];
 
 export class Link {
@@ -107,7 +113,10 @@ export class Link {
           end();
           const level = Number(response.headers["chronos-feature-level"] ?? 0);
           const text = Buffer.concat(chunks).toString();
-          resolve({ status: response.statusCode ?? 0, text, level });
+          const { server = NODE_SERVER, via } = response.headers;
+          const isProxied = via !== undefined || !server.includes(NODE_SERVER);
+          const warning = response.headers["chronos-warning"]?.toString();
+          resolve({ status: response.statusCode ?? 0, text, level, warning, isProxied });
         });
       });
       if (signal?.aborted) abort();

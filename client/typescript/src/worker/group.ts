@@ -6,6 +6,7 @@ import { ATTEMPT_MS, type Api, type Body, type Schemas } from "../api.js";
 import { ChronosError } from "../errors.js";
 import { objectName } from "../values.js";
 import type { Nack } from "./failures.js";
+import { PullWait, SHORT_WAIT_MS } from "./waiting.js";
 
 export interface GroupName {
   topic: string;
@@ -19,25 +20,23 @@ type Pull = Pick<Body<"POST /topics/{topic}/groups/{group}/pull">, "limit" | "mo
 
 /** The node's limit for the events of a pull, and for the receipts of a request. */
 export const RECEIPTS_MAX = 1000;
-/** Below the read timeouts of common proxies. */
-const WAIT_MS = 15_000;
 /** A numbered pull is safe to give up, so a silent node gets only this much longer. */
 const OVERTIME_MS = 3000;
-/** Older nodes cannot take back a pull's events, so a closing worker waits for its response. */
-const UNNUMBERED_WAIT_MS = 1000;
 
 export class Group {
   readonly #api: Api;
   readonly #path: GroupName;
   readonly #name: Schemas["WorkerName"];
+  readonly #wait: PullWait;
   readonly #pulls = new AbortController();
   readonly #requests = new AbortController();
   /** The number of the latest pull, and of the latest one whose response has arrived. */
   #serial = 0;
   #received = 0;
 
-  constructor(api: Api, { topic, group }: GroupName) {
+  constructor(api: Api, { topic, group }: GroupName, pullWaitMs: number | undefined) {
     this.#api = api;
+    this.#wait = new PullWait(pullWaitMs);
     this.#path = { topic: objectName("topic", topic), group: objectName("group", group) };
     const client = "chronosdb-typescript";
     this.#name = { host: hostname(), pid: process.pid, client, member: randomUUID() };
@@ -64,15 +63,23 @@ export class Group {
   /** Make one attempt to lease events. */
   async pull(options: Pull): Promise<Schemas["Delivery"][]> {
     const numbers = this.isCooperative && { serial: ++this.#serial, received: this.#received };
-    const waitMs = numbers ? WAIT_MS : UNNUMBERED_WAIT_MS;
+    // Older nodes cannot take back a pull's events, so a closing worker waits for its response.
+    const waitMs = numbers ? this.#wait.ms(this.#api.isProxied) : SHORT_WAIT_MS;
     const body = { ...options, ...numbers, wait: `${waitMs}ms`, worker: this.#worker };
     const { signal } = numbers ? this.#pulls : this.#requests;
     const request = { path: this.#path, body, dedicated: true, signal };
     const route = "POST /topics/{topic}/groups/{group}/pull";
     const timeoutMs = waitMs + (numbers ? OVERTIME_MS : ATTEMPT_MS);
-    const { events } = await this.#api.once(route, request, timeoutMs);
-    if (numbers) this.#received = numbers.serial;
-    return events;
+    const sentAt = performance.now();
+    try {
+      const { events } = await this.#api.once(route, request, timeoutMs);
+      if (numbers) this.#received = numbers.serial;
+      this.#wait.answered();
+      return events;
+    } catch (error) {
+      this.#wait.failed(error, performance.now() - sentAt);
+      throw error;
+    }
   }
 
   /** End the open pull, and have the nodes take back what it has leased. */

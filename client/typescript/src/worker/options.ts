@@ -16,6 +16,8 @@ export interface WorkerOptions {
   timeout?: Duration;
   /** How long calls that ignore their timeout may fill all places. The default is `timeout` + 30 s. */
   stuckAfter?: Duration;
+  /** How long an idle pull waits, up to "30s". The default is "15s", or "1s" behind a proxy. */
+  pullWait?: Duration;
   /** The most events to fetch ahead, if the handler is fast. The default is 256. */
   prefetch?: number;
   /** The group's mode. The default is the existing one, or else "shared". */
@@ -33,10 +35,12 @@ export interface CloseOptions {
 
 export type Report = (error: unknown, event?: Delivery) => void;
 
+const PULL_WAIT_MS_MAX = 30_000;
 const FIELDS = [
   "concurrency",
   "timeout",
   "stuckAfter",
+  "pullWait",
   "prefetch",
   "mode",
   "start",
@@ -61,11 +65,17 @@ export function checkOptions(name: string, handler: Handler, options: WorkerOpti
     });
   };
   const timeoutMs = timerMs("timeout", timeout);
-  const { stuckAfter } = options;
+  const { stuckAfter, pullWait } = options;
+  const pullWaitMs = pullWait === undefined ? undefined : timerMs("pullWait", pullWait);
+  if ((pullWaitMs ?? 0) > PULL_WAIT_MS_MAX) {
+    throw invalid(`pullWait must be at most "30s", not ${shown(pullWait)}`);
+  }
   return {
     concurrency: integer("concurrency", concurrency, 1, 10_000),
     timeoutMs,
     stuckMs: stuckAfter === undefined ? timeoutMs + 30_000 : timerMs("stuckAfter", stuckAfter),
+    stopsIfStuck: stuckAfter !== undefined,
+    pullWaitMs,
     prefetch: integer("prefetch", prefetch, 0, 1000),
     group: { mode, start: time("start", start) },
     report,

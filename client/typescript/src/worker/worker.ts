@@ -21,11 +21,11 @@ const WAIT_MS_MAX = 60_000;
 
 /** A running worker, which `Client.worker` returns. */
 export class Worker {
-  /**
-   * Resolves once the worker has stopped. Rejects if a node refused it, as for a missing topic or
-   * grant, or if all its places hang. Unless that is handled, Node ends the process.
-   */
-  readonly closed: Promise<void>;
+  readonly #closed: Promise<void>;
+  /** Whether the program has asked for `closed`, and so can react if the worker stops. */
+  #isWatched = false;
+  /** The timeout after which the worker was last reported as stuck. */
+  #reportedTimeout: number | undefined;
   readonly #options: ReturnType<typeof checkOptions>;
   readonly #group: Group;
   readonly #leases: Leases;
@@ -56,8 +56,8 @@ export class Worker {
     options: WorkerOptions,
     onStop: () => void,
   ) {
-    this.#group = new Group(api, name);
     this.#options = checkOptions(`${name.topic}/${name.group}`, handler, options);
+    this.#group = new Group(api, name, this.#options.pullWaitMs);
     const { report, timeoutMs } = this.#options;
     const onProgress = () => this.#changed();
     const settle = (lease: Lease, verdict: Verdict) => this.#settle(lease, verdict);
@@ -67,7 +67,18 @@ export class Worker {
       report(error, lease.event);
       this.#calls.abort(lease, error);
     });
-    this.closed = this.#run().finally(onStop);
+    this.#closed = this.#run().finally(onStop);
+  }
+
+  /**
+   * Resolves once the worker has stopped. Rejects if a node refused it, as for a missing topic or
+   * grant, or if all its places hang. Unless that is handled, Node ends the process. If a program
+   * neither reads this nor sets `stuckAfter`, hanging places are only reported to `onError`.
+   */
+  get closed(): Promise<void> {
+    this.#isWatched = true;
+    this.#changed();
+    return this.#closed;
   }
 
   /**
@@ -76,7 +87,7 @@ export class Worker {
    */
   async close(options: CloseOptions = {}): Promise<void> {
     this.#stop(graceMs(options));
-    await this.closed;
+    await this.#closed;
   }
 
   #stop(withinMs: number): void {
@@ -116,17 +127,19 @@ export class Worker {
     this.#leases.close();
   }
 
-  /** Stop if calls that ignore their timeout have filled all places for long. Return when that is. */
+  /** React if calls that ignore their timeout have filled all places for long. Return when that is. */
   #checkStuck(): number {
-    const { concurrency, stuckMs } = this.#options;
+    const { concurrency, stuckMs, stopsIfStuck, report } = this.#options;
     if (this.#calls.running < concurrency || this.#calls.unsettled) return Infinity;
-    const stuckAt = this.#calls.timedOutAt + stuckMs;
-    if (performance.now() >= stuckAt) {
-      const problem = `all ${concurrency} places hold calls that ignore their timeout`;
-      const advice = "restart the process, and pass `signal` on to whatever the handler awaits";
-      this.#fail(new ChronosError("worker_stuck", `${problem}; ${advice}`));
-    }
-    return stuckAt;
+    const { timedOutAt } = this.#calls;
+    if (performance.now() < timedOutAt + stuckMs) return timedOutAt + stuckMs;
+    const problem = `all ${concurrency} places hold calls that ignore their timeout`;
+    const advice = "restart the process, and pass `signal` on to whatever the handler awaits";
+    const error = new ChronosError("worker_stuck", `${problem}; ${advice}`);
+    if (stopsIfStuck || this.#isWatched) this.#fail(error);
+    else if (this.#reportedTimeout !== timedOutAt) report(error);
+    this.#reportedTimeout = timedOutAt;
+    return Infinity;
   }
 
   #fail(error: unknown): void {

@@ -1,0 +1,74 @@
+// A worker beside other things: in a program that does not watch it, and behind a proxy.
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
+import { text } from "node:stream/consumers";
+import { describe, it } from "node:test";
+import { setTimeout as sleep } from "node:timers/promises";
+import type { ChronosError } from "../src/index.js";
+import { client, fails, gate, given, setUp, until } from "./support.js";
+
+describe("a worker", () => {
+  it("only reports a hanging call, unless the program uses `closed`", async (t) => {
+    const { db, topic } = await setUp(t);
+    await db.publish(topic, { id: "a", json: 1 });
+    const codes: string[] = [];
+    const now = performance.now.bind(performance);
+    const onError = (error: unknown) => {
+      if (codes.length === 0) t.mock.method(performance, "now", () => now() + 31_000);
+      codes.push((error as ChronosError).code);
+    };
+    const worker = db.worker(topic, "g", () => gate().opened, { timeout: "10ms", onError });
+    await until(() => codes.includes("worker_stuck"));
+    assert.deepEqual(codes, ["timeout", "worker_stuck"]);
+    await fails(worker.closed, "worker_stuck");
+  });
+});
+
+describe("an idle pull", { concurrency: true }, () => {
+  for (const [name, headers, pullWait, expected] of [
+    ["waits long by default", {}, undefined, 15_000],
+    ["waits briefly behind a proxy that names itself", { server: "nginx" }, undefined, 1000],
+    ["waits as long as `pullWait` says", { server: "nginx" }, "4s", 4000],
+  ] as const) {
+    it(name, async (t) => {
+      const { topic } = await setUp(t);
+      const { url, waitsMs } = await proxy(headers);
+      (await client(t, url)).worker(topic, "g", () => undefined, { pullWait });
+      assert.equal(await until(() => waitsMs[0]), expected);
+    });
+  }
+
+  it("waits less after a proxy's timeout", async (t) => {
+    const { topic } = await setUp(t);
+    const { url, waitsMs } = await proxy({});
+    (await client(t, url)).worker(topic, "g", () => undefined, { onError: () => undefined });
+    assert((await until(() => waitsMs[1])) < 15_000);
+  });
+});
+
+/** Start a proxy that answers each pull with 504 after a while, and records its wait. */
+async function proxy(headers: http.OutgoingHttpHeaders) {
+  const waitsMs: number[] = [];
+  async function serve(request: http.IncomingMessage, response: http.ServerResponse) {
+    const body = await text(request);
+    if (request.url?.endsWith("/pull")) {
+      waitsMs.push(parseInt((JSON.parse(body) as { wait: string }).wait));
+      await sleep(1200);
+      response.writeHead(504, headers).end();
+      return;
+    }
+    const options = { method: request.method, headers: { "content-type": "application/json" } };
+    const answer = await fetch(given("URL") + String(request.url), {
+      ...options,
+      body: body || null,
+    });
+    const level = { "chronos-feature-level": answer.headers.get("chronos-feature-level") ?? "" };
+    response.writeHead(answer.status, { ...level, ...headers }).end(await answer.text());
+  }
+  const server = http.createServer((request, response) => void serve(request, response));
+  await once(server.listen(0, "127.0.0.1").unref(), "listening");
+  server.on("connection", (socket) => socket.unref());
+  return { url: `http://127.0.0.1:${(server.address() as AddressInfo).port}`, waitsMs };
+}
