@@ -188,3 +188,17 @@ def test_a_union_takes_the_first_of_text_and_bytes():
 def test_aliases_inside_a_struct_are_a_warning():
     with pytest.warns(UserWarning, match="not enforced: the aliases of Aliased"):
         decoder(msgspec.defstruct("Outer", [("inner", Aliased)]), "x")
+
+
+@pytest.mark.parametrize("buffer", [bytearray, memoryview])
+def test_a_buffer_is_decoded_where_arbitrary_types_are_allowed(buffer) -> None:
+    @pydantic.with_config(pydantic.ConfigDict(arbitrary_types_allowed=True))
+    @dataclasses.dataclass
+    class Scan:
+        name: bytes
+        pages: list[buffer]
+
+    scan = decoder(Scan, "the handler")(payload_of(None, Scan(b"\xff", [buffer(b"\xfe")])))
+    assert scan.name == b"\xff"
+    assert type(scan.pages[0]) is buffer
+    assert scan.pages[0] == b"\xfe"

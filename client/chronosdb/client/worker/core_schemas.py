@@ -52,6 +52,11 @@ def _adapt_schema(schema: Schema, readers: Sequence[Reader]) -> Schema:
     function = schema["function"]["function"] if schema["type"] == "function-after" else None
     if schema["type"] == "model" or is_pydantic_type(function):  # Such as `SecretBytes`.
         return schema
+    if schema["type"] == "is-instance" and schema["cls"] in {bytearray, memoryview}:
+        # With `arbitrary_types_allowed`, pydantic accepts these, but cannot read them from JSON.
+        core = sys.modules["pydantic_core"].core_schema
+        data = _reading(dict(core.bytes_schema()), readers or (_base64,))
+        return dict(core.no_info_after_validator_function(schema["cls"], data))
     if schema["type"] == "bytes" and readers:
         return _reading(schema, readers)
     encoder = getattr(getattr(function, "__self__", None), "encoder", None)
