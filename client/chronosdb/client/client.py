@@ -681,16 +681,18 @@ class Client:
         """Erase all events and dead letters of a key, for good, and return their numbers.
 
         Pending events are cancelled, and no reader gets any of the events afterwards. Their payloads
-        and headers leave the disks later; see `erasure_status`. With `dry_run`, only count them. The
-        numbers may be too low if a connection is lost during the call.
+        and headers leave the disks later; see `erasure_status`. With `dry_run`, only count them.
+        Below feature level 5, the numbers may be too low if a request has to be repeated.
 
         Raises:
             NotFound: no such topic.
         """
         where = check_name("topic", topic), check_key(key)
         events, pending, letters, after = 0, 0, 0, None
+        token = self._ids.token()
         while True:
-            done: m.Erased = await self._cluster.call(m.Erase(0, *where, after, bool(dry_run)))
+            request = m.Erase(0, *where, after, bool(dry_run), token)
+            done: m.Erased = await self._cluster.call(request)
             events, pending = events + done.events, pending + done.pending
             letters += done.dead_letters
             if (after := done.next) is None:

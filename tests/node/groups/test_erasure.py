@@ -7,7 +7,15 @@ import numpy as np
 import pytest
 import trio
 
-from chronosdb.client import ChronosError, Conflict, EraseResult, Event, LeaseLost, NotFound
+from chronosdb.client import (
+    ChronosError,
+    Conflict,
+    EraseResult,
+    Event,
+    LeaseLost,
+    NotFound,
+    Overloaded,
+)
 from chronosdb.node.groups import erasure
 from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.partition.erasing import blanking, remover
@@ -482,3 +490,32 @@ async def test_an_erased_event_in_the_cache_is_hidden(autojump_clock):
         await db.erase("t", key="gone")
         [shown] = events.shown(np.array([0]), cached)
         assert CANARY not in bytes(shown.stored.batch.blob)
+
+
+@pytest.mark.parametrize("via", ["client", "http"])
+@pytest.mark.parametrize("lost", range(3))
+async def test_an_erasure_reports_its_events_although_a_response_is_lost(
+    clock, monkeypatch, via, lost
+):
+    write = erasure._write
+    responses = iter(range(100))
+
+    async def write_and_lose_response(*arguments):
+        counts = await write(*arguments)
+        await trio.sleep(0.6)  # The erasure takes several requests.
+        if next(responses) == lost:
+            raise Overloaded("the response is lost")
+        return counts
+
+    monkeypatch.setattr(erasure, "_write", write_and_lose_response)
+    monkeypatch.setattr(erasure, "_PAGE_EVENTS", 2)
+    async with filled(clock) as (node, db):
+        await db.publish_many(
+            "t", [Event(payload=b"", key="gone", schedule_ts=FAR_MS) for _ in range(4)]
+        )
+        if via == "client":
+            assert await db.erase("t", key="gone") == EraseResult(6, 5, 0)
+        else:
+            answer = await Api(node).post("/topics/t/erase", key="gone")
+            assert answer["events"] == 6
+            assert answer["pending"] == 5

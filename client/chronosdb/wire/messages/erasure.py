@@ -12,6 +12,7 @@ MAX_LISTED_REPLICAS: Final = 100
 
 #: Where an `Erase` continues: its stage, a partition, and an offset in that partition.
 ErasePlace: TypeAlias = tuple[Annotated[int, Meta(ge=0, le=3)], Count, Count]
+EraseToken: TypeAlias = Annotated[bytes, Meta(max_length=16)]
 
 
 class Erased(Answer, frozen=True, array_like=True, tag=451):
@@ -22,6 +23,9 @@ class Erased(Answer, frozen=True, array_like=True, tag=451):
     pending: Count
     dead_letters: Count
     next: ErasePlace | None
+    #: With a `token`, a partition is counted when it is finished. These are the three numbers so far
+    #: in the partition at `next`, for a caller that will not continue with the same token.
+    unfinished: tuple[Count, Count, Count] = (0, 0, 0)
 
 
 class Erase(Request[Erased], frozen=True, array_like=True, tag=450):
@@ -34,6 +38,8 @@ class Erase(Request[Erased], frozen=True, array_like=True, tag=450):
     key: Key
     after: ErasePlace | None = None
     dry_run: bool = False
+    #: The same for all requests of one erasure, so that a repeated one reports what the first did.
+    token: EraseToken = b""
 
 
 class WaitingReplica(Struct, frozen=True, array_like=True):

@@ -11,6 +11,7 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import suppress
 from functools import partial
+from operator import add
 from typing import Final
 
 import numpy as np
@@ -66,13 +67,16 @@ class Eraser:
         fanout.serve(f.ReportRemoval, self._report)
 
     async def erase(
-        self, topic: str, key: bytes, after: ErasePlace | None, *, dry_run: bool
+        self, topic: str, key: bytes, after: ErasePlace | None, *, dry_run: bool, token: bytes
     ) -> m.Erased:
-        """Erase a key's events from `after` on, for about a second."""
+        """Erase a key's events from `after` on, for about a second. See `m.Erase` for `token`."""
+        if dry_run or self._broker.feature_level < FeatureLevel.V5:
+            token = b""
         events, letters = await self._topics(topic)
         stages = [letters, events, None if dry_run else letters]
         stage, index, offset = after or (_LETTERS, 0, 0)
-        counts, pending = [0, 0, 0], 0
+        counts = [0, 0, 0]
+        unfinished = (0, 0, 0)
         if after is None and not dry_run:
             await self._erase_in(await self._waiting_sources(topic), topic, key)
         until_s = trio.current_time() + _REQUEST_S
@@ -80,17 +84,20 @@ class Eraser:
             if (info := stages[stage]) is None or index >= info.partitions:
                 stage, index, offset = stage + 1, 0, 0
                 continue
-            page = await self._router.call(f.EraseKey(info.name, index, key, offset, dry_run))
-            counts[stage] += page.events
-            pending += page.pending if stage == _EVENTS else 0
+            own = token and b"erase %d " % stage + token
+            page = await self._router.call(f.EraseKey(info.name, index, key, offset, dry_run, own))
+            unfinished = (page.events, page.pending, 0) if stage == _EVENTS else (0, 0, page.events)
+            if page.next is None or not token:
+                counts = list(map(add, counts, unfinished))
+                unfinished = (0, 0, 0)
             index, offset = (index + 1, 0) if page.next is None else (index, page.next)
         if stage >= _SOURCES and not dry_run:
             sources = await self._waiting_sources(topic)
             sources |= self._sources(await self._locate(_partitions(events, letters)))
             await self._erase_in(sources, topic, key)
         following = (stage, index, offset) if stage < _SOURCES else None
-        in_letters = counts[_LETTERS] + counts[_LETTERS_AGAIN]
-        return m.Erased(f.NO_REQUEST, counts[_EVENTS], pending, in_letters, following)
+        erased, pending, in_letters = counts
+        return m.Erased(f.NO_REQUEST, erased, pending, in_letters, following, unfinished)
 
     async def describe(self, topic: str) -> m.ErasureReply:
         """List the replicas whose files may still hold bytes that were erased from a topic."""
@@ -221,13 +228,15 @@ class Eraser:
             pending = sum(offset in leader.timers.pending for offset in new)
             return f.KeyErased(len(new), pending, following)
         if not (offsets or self._may_have_leftovers(leader, request.key)):
-            return f.KeyErased(0, 0, following)
+            stored = await leader.read(leader.receipt, request.token) if request.token else None
+            return f.KeyErased(*Counts.of_receipt(stored), following)
         unfired = [offset for offset in offsets if offset in leader.timers.pending]
         # First, so that no failure of these events is logged after their erasure.
         positions = await self._end_deliveries(leader, offsets)
         failures = [] if self._is_upgraded else _failures(leader, positions)
         digest = key_digest(request.topic, request.key)
-        counts = await _write(leader, Erasure(np.array(offsets, "<i8").tobytes(), failures, digest))
+        erasure = Erasure(np.array(offsets, "<i8").tobytes(), failures, digest)
+        counts = await _write(leader, erasure, request.token)
         await self._end_deliveries(leader, unfired)
         return f.KeyErased(*counts, following)
 
@@ -311,9 +320,9 @@ def _failures(leader: Partition, positions: RunSet) -> list[int]:
     return failures
 
 
-async def _write(leader: Partition, erasure: Erasure) -> Counts:
+async def _write(leader: Partition, erasure: Erasure, token: bytes = b"") -> Counts:
     return await await_callback_in_time(
-        lambda outcome: leader.submit(EraseProposal(erasure, outcome))
+        lambda outcome: leader.submit(EraseProposal(erasure, outcome, token))
     )
 
 

@@ -420,6 +420,8 @@ class EraseKey(m.Call[KeyErased], frozen=True, array_like=True, tag=454):
     key: m.Key
     offset: Count
     dry_run: bool
+    #: With a token, which needs level 5, the response counts all pages so far that had it.
+    token: bytes = b""
 
 
 class EraseCopies(m.Call[m.Done], frozen=True, array_like=True, tag=456):

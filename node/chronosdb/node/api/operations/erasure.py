@@ -17,11 +17,17 @@ class ErasureOperations(BaseSession):
 
     @operation(Action.ADMINISTER, on_topic, m.Erase)
     async def erase(
-        self, topic: str, key: bytes, *, after: ErasePlace | None = None, dry_run: bool = False
+        self,
+        topic: str,
+        key: bytes,
+        *,
+        after: ErasePlace | None = None,
+        dry_run: bool = False,
+        token: bytes = b"",
     ) -> m.Erased:
         """Erase some of a key's events and dead letters; pass the result's `next` to continue."""
         self._require(m.Erase)
-        return await self._backend.eraser.erase(topic, key, after, dry_run=dry_run)
+        return await self._backend.eraser.erase(topic, key, after, dry_run=dry_run, token=token)
 
     @operation(Action.DESCRIBE, on_topic, m.DescribeErasure)
     async def describe_erasure(self, topic: str) -> m.ErasureReply:

@@ -14,7 +14,8 @@ from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire.errors import ChronosError
 
-_OVERHEAD: Final = 192
+_OVERHEAD: Final = 256
+_COUNT_BITS: Final = 32
 
 
 class Counts(NamedTuple):
@@ -23,11 +24,21 @@ class Counts(NamedTuple):
     events: int
     pending: int
 
+    @classmethod
+    def of_receipt(cls, result: int | None) -> Counts:
+        """Decode the stored result of a token, which is None if it has erased nothing."""
+        return cls(*divmod(result or 0, 1 << _COUNT_BITS))
+
+    def to_receipt(self) -> int:
+        """Encode the counts as one number."""
+        return (self.events << _COUNT_BITS) + self.pending
+
 
 class EraseProposal:
     """Erases events, and cancels those that are pending.
 
     Events that were erased before are not counted, but every replica looks for their bytes again.
+    With a token, the counts include those of all earlier proposals that had it.
     """
 
     sheddable = False
@@ -35,10 +46,14 @@ class EraseProposal:
     acks = Acks.QUORUM
 
     def __init__(
-        self, erasure: records.Erasure, outcome: Callable[[Counts | ChronosError], None]
+        self,
+        erasure: records.Erasure,
+        outcome: Callable[[Counts | ChronosError], None],
+        token: bytes = b"",
     ) -> None:
         self._erasure = erasure
         self._outcome = outcome
+        self._token = token
         self._counts = Counts(0, 0)
         self.nbytes = _OVERHEAD + 2 * len(erasure.offsets) + 9 * len(erasure.failures)
 
@@ -46,13 +61,16 @@ class EraseProposal:
         offsets = np.frombuffer(self._erasure.offsets, "<i8").tolist()
         new = [offset for offset in offsets if staging.state.may_show(offset)]
         pending = [offset for offset in new if staging.event_state(offset) is EventState.PENDING]
-        self._counts = Counts(len(new), len(pending))
-        draft = records.erase(self._erasure, staging.now_ms, staging.epoch)
-        if not pending:
-            return draft
-        staging.cancel(pending)
-        cancel = records.cancel(np.array(pending, np.int64), staging.now_ms, staging.epoch)
-        return records.atomic([cancel, draft])
+        before = Counts.of_receipt(staging.receipt(self._token) if self._token else None)
+        self._counts = Counts(before.events + len(new), before.pending + len(pending))
+        drafts = [records.erase(self._erasure, staging.now_ms, staging.epoch)]
+        if pending:
+            staging.cancel(pending)
+            cancel = records.cancel(np.array(pending, np.int64), staging.now_ms, staging.epoch)
+            drafts.insert(0, cancel)
+        if self._token and new:
+            drafts.append(staging.add_receipt(self._token, self._counts.to_receipt()))
+        return records.atomic(drafts) if len(drafts) > 1 else drafts[0]
 
     def committed(self) -> None:
         self._outcome(self._counts)

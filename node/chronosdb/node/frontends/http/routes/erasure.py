@@ -56,15 +56,22 @@ async def erase_key(call: Call, topic: Name, body: Erasure) -> Erased:
     if (key := body.raw_key()) is None:
         raise InvalidArgument("give the key whose events are to be erased, as key or key_base64")
     result = Erased()
+    token = call.random.randbytes(16)
+    unfinished = (0, 0, 0)
 
     async def erase(_partition: int, after: ErasePlace | None) -> ErasePlace | None:
-        done = await call.session.erase(topic, key, after=after, dry_run=body.dry_run)
+        nonlocal unfinished
+        done = await call.session.erase(topic, key, after=after, dry_run=body.dry_run, token=token)
+        unfinished = done.unfinished
         result.events += done.events
         result.pending += done.pending
         result.dead_letters += done.dead_letters
         return done.next
 
     result.next = await _ERASING.walk(call, [0], erase, body.cursor)
+    result.events += unfinished[0]
+    result.pending += unfinished[1]
+    result.dead_letters += unfinished[2]
     result.more = result.next is not None
     return result
 
