@@ -1,6 +1,7 @@
 """Through generated deploys, Django's schedules converge on what the living workers declare."""
 
 import json
+import threading
 from importlib import import_module
 from random import Random
 
@@ -85,3 +86,37 @@ def test_the_schedules_are_those_of_the_living_workers(chronos_node, start, seed
                 if definition(before[name]) == expected[name]:
                     assert stored[name].generation == before[name].generation
             before = stored
+
+
+def test_a_manual_change_gives_a_warning_and_is_undone(chronos_node, start, caplog):
+    release = next(
+        one for phase in deploys(Random(0)) for one in phase.releases if len(one.entries) > 0
+    )
+    worker = start(release)
+    with connect(chronos_node.address) as db:
+        schedule = next(db.schedules.list())
+        assert not caplog.messages
+        db.schedules.delete(schedule.name)
+        assert "pause it instead" in caplog.messages.pop()
+        worker.step()
+        assert "is restored from the settings" in caplog.messages.pop()
+        db.schedules.put(schedule.name, schedule.topic, b"", cron="@yearly")
+        assert "pause it instead" in caplog.messages.pop()
+        worker.step()
+        assert db.schedules.get(schedule.name).payload == schedule.payload
+
+
+def test_the_thread_reports_an_unexpected_error_and_goes_on(start, monkeypatch, caplog):
+    worker = start(next(one for phase in deploys(Random(0)) for one in phase.releases))
+    steps = threading.Semaphore(0)
+
+    def step():
+        steps.release()
+        raise KeyError("unexpected")
+
+    monkeypatch.setattr(worker, "step", step)
+    monkeypatch.setattr("chronosdb.contrib.django.convergence.STEP_MS", 1)
+    with worker.running():
+        assert steps.acquire(timeout=30)
+        assert steps.acquire(timeout=5)
+    assert "KeyError: 'unexpected'" in caplog.text

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import datetime as dt
+import logging
 import warnings
 from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -20,7 +22,7 @@ from chronosdb.wire.arguments import (
     span_ms,
     time_ms,
 )
-from chronosdb.wire.errors import InvalidArgument
+from chronosdb.wire.errors import AuthError, InvalidArgument, NotFound
 from chronosdb.wire.event import Data, Duration, Key, Meta, MetaValue, Time, check_key
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import (
@@ -30,9 +32,13 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_NAME_CHARS,
     MAX_SCHEDULE_PAYLOAD_BYTES,
 )
+from chronosdb.wire.managed_schedules import restoration_warning
 from chronosdb.wire.messages.schedules import AUTO
 from chronosdb.wire.meta import decode_meta, encode_meta
 from chronosdb.wire.zones import interval_warning, zone_name
+
+#: It has no NullHandler, so that warnings reach stderr even if logging is not configured.
+log: Final = logging.getLogger("chronosdb.schedules")
 
 #: Only keeps values encodable; the node enforces the real limits.
 _SPAN_MAX_MS: Final = 2**62
@@ -118,6 +124,7 @@ class Schedules:
         paused: bool | None = None,
         expires_after: Duration | None = None,
         overlap: str = "allow",
+        warn: bool = True,
     ) -> Schedule:
         """Create or replace a schedule that publishes `payload` to `topic` repeatedly.
 
@@ -152,6 +159,7 @@ class Schedules:
                 False makes an edit also end a pause made by `pause`.
             expires_after: How long after its due time an event is no longer delivered.
             overlap: "skip" drops an occurrence while some group has not finished the previous run.
+            warn: Whether to log a warning if Django's workers will undo the change.
 
         Raises:
             TypeError: a datetime is naive.
@@ -186,19 +194,21 @@ class Schedules:
         runs = catch_up_of(catch_up), *schedule_runs(expires_after, overlap)
         spec = m.ScheduleSpec(topic, payload, checked_key, raw_meta, when, *runs)
         self._warn_of(when)
-        return await self._put(_check_schedule(name), spec, paused)
+        reply = await self._put(_check_schedule(name), spec, paused)
+        if warn and reply.warning:
+            log.warning("%s", reply.warning)
+        return _schedule(reply.schedule)
 
-    async def _put(self, name: str, spec: m.ScheduleSpec, paused: bool | None) -> Schedule:
+    async def _put(self, name: str, spec: m.ScheduleSpec, paused: bool | None) -> m.ScheduleReply:
         if spec.level:
             request = _PutAtLevel2(0, name, spec, bool(paused), paused is False)
-            return _schedule((await self._cluster.call(request)).schedule)
+            return await self._cluster.call(request)
         older = replace(spec, timetable=_without_auto(spec.timetable))
-        reply = await self._cluster.call_compatible(
+        return await self._cluster.call_compatible(
             _AUTO_LEVEL,
             m.PutSchedule(0, name, spec, bool(paused), paused is False),
             m.PutSchedule(0, name, older, bool(paused)),
         )
-        return _schedule(reply.schedule)
 
     async def get(self, name: str) -> Schedule:
         """Return the schedule called `name`.
@@ -249,14 +259,22 @@ class Schedules:
         request = m.TriggerSchedule(0, _check_schedule(name), self._token())
         return (await self._cluster.call(request)).message_id
 
-    async def delete(self, name: str) -> None:
+    async def delete(self, name: str, *, warn: bool = True) -> None:
         """Delete a schedule. Once this returns, none of its events fire.
+
+        With `warn`, log a warning if Django's workers will restore the schedule.
 
         Raises:
             NotFound: no such schedule.
         """
         checked = _check_schedule(name)
+        warning = ""
+        if warn:
+            with suppress(NotFound, AuthError):  # The deletion reports its own errors.
+                warning = restoration_warning(checked, (await self.get(checked)).meta)
         await self._cluster.delete(m.DeleteSchedule(0, checked))
+        if warning:
+            log.warning("%s", warning)
 
     async def preview(
         self,

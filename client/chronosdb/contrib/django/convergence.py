@@ -66,7 +66,9 @@ class Convergence:
             return
         deciding = {name: release.id for release in sorted(releases) for name in release.names}
         for name in self._wanted:
-            if deciding[name] == self._release.id and not self._is_stored(name):
+            if deciding[name] != self._release.id:
+                self._generations.pop(name, None)
+            elif not self._is_stored(name):
                 self._put(name)
         if self._listed_for - deciding.keys() or now_ms >= self._listed_ms + _LISTING_MS:
             self._delete_undeclared()
@@ -84,6 +86,9 @@ class Convergence:
                     self.step()
                 except (ChronosError, ImproperlyConfigured) as error:
                     _log.warning("cannot update the recurring tasks, and tries again: %r", error)
+                except Exception:  # noqa: BLE001 - logged
+                    # If this release were no longer renewed, other workers would delete its schedules.
+                    _log.exception("cannot update the recurring tasks, and tries again")
 
         with ThreadPoolExecutor(1, "chronosdb-schedules") as pool:
             pool.submit(run)
@@ -124,10 +129,17 @@ class Convergence:
         arguments = self._wanted[name]
         self._topics.create(arguments["topic"])
         try:
-            self._generations[name] = self._topics.db.schedules.put(name, **arguments).generation
+            stored = self._topics.db.schedules.put(name, **arguments, warn=False)
         except InvalidArgument as error:
             where = place_in_settings(self._backend, name.partition(".")[2])
             raise ImproperlyConfigured(f"{where}: {error}") from error
+        if name in self._generations:
+            _log.warning(
+                "schedule %s was changed or deleted, and is restored from the settings;"
+                " to stop it, pause it instead",
+                name,
+            )
+        self._generations[name] = stored.generation
 
     def _delete_undeclared(self) -> None:
         schedules = self._topics.db.schedules
@@ -138,5 +150,5 @@ class Convergence:
             kept = {name for release, _ in self._living().values() for name in release.names}
             for name in sorted(stored - kept - self._wanted.keys()):
                 with suppress(NotFound):
-                    schedules.delete(name)
+                    schedules.delete(name, warn=False)
                     _log.info("schedule %s is deleted: no living worker declares it", name)

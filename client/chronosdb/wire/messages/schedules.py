@@ -93,6 +93,8 @@ class ScheduleReply(Answer, frozen=True, array_like=True, tag=61):
 
     schedule: Schedule
     created: bool = False
+    #: For `PutSchedule`: why the change may not last, if there is a reason.
+    warning: str = ""
 
 
 class PutSchedule(Request[ScheduleReply], frozen=True, array_like=True, tag=60):

@@ -9,6 +9,7 @@ from functools import cache, partial
 from itertools import islice, takewhile
 from typing import Final, TypeAlias, TypeVar, cast, get_args
 
+import msgspec
 import trio
 
 from chronosdb.node.broker.broker import Broker
@@ -46,6 +47,8 @@ from chronosdb.sched.recurrence import JITTER_MAX_MS, Recurrence
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
+from chronosdb.wire.managed_schedules import restoration_warning
+from chronosdb.wire.meta import decode_meta
 
 _PAGE: Final = 100
 _RULES_MAX: Final = 4096
@@ -124,7 +127,12 @@ class Schedules:
         if self._metadata.view.feature_level < FeatureLevel.V1:
             spec = self._complete(name, spec)  # An older Raft leader would reject the defaults.
         request = m.PutSchedule(NO_REQUEST, name, spec, paused, resume)
-        return await self._on_leader(request, caller, m.ScheduleReply)
+        before = self._metadata.view.schedules.get(name)
+        reply = await self._on_leader(request, caller, m.ScheduleReply)
+        if before is None or before.generation == reply.schedule.generation:
+            return reply
+        meta = decode_meta(self._describe(before).spec.meta)
+        return msgspec.structs.replace(reply, warning=restoration_warning(name, meta))
 
     async def pause(self, name: str, *, paused: bool, caller: ScheduleCaller | None) -> m.Schedule:
         """Pause a schedule, or resume it from now on; raise NotFound if it does not exist."""

@@ -32,6 +32,8 @@ class Call:
         self.login_required = login_required
         self.now_ms = env.clock.now_ms
         self.random = env.random
+        #: The header `chronos-warning` of a successful response, unless it is empty.
+        self.warning = ""
         self._name = name
         self._finish_at_s = trio.current_time() + _WORK_S
 

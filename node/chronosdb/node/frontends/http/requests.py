@@ -50,10 +50,11 @@ class Requests:
 
     async def serve(self, endpoint: Endpoint, request: Request) -> Response:
         """Return the response to a request, or raise HttpError."""
+        headers: dict[str, str] = {}
         try:
-            result = await self._call(endpoint, request)
+            result = await self._call(endpoint, request, headers)
             if result is None:
-                return Response(status_code=204)
+                return Response(status_code=204, headers=headers)
             body = msgspec.json.encode(with_objects(result)) + b"\n"
         except ChronosError as error:
             raise HttpError.of(error) from None
@@ -64,10 +65,11 @@ class Requests:
         except Exception:
             logger.exception("unexpected error in %s %s", endpoint.method, endpoint.path)
             raise HttpError(500, "internal", "unexpected error; see the node's log") from None
-        headers = {"chronos-feature-level": f"{self._service.feature_level:d}"}
+        headers["chronos-feature-level"] = f"{self._service.feature_level:d}"
         return Response(body, headers=headers, media_type="application/json")
 
-    async def _call(self, endpoint: Endpoint, request: Request) -> Any:
+    async def _call(self, endpoint: Endpoint, request: Request, headers: dict[str, str]) -> Any:
+        """Return the endpoint's result, and add to the `headers` of its response."""
         revoked = Future[m.Message]()
         sink = Sink(revoked.set, has_capacity=lambda: False, spawn=lambda _work: None)
         with closing(await self._login(endpoint, request, sink)) as session:
@@ -77,11 +79,14 @@ class Requests:
                 name, login_required = endpoint.handler.__name__, self._service.requires_login
                 call = Call(name, session, self._env, login_required=login_required)
                 with trio.move_on_after(endpoint.timeout_s):
-                    return await _first_of(
+                    result = await _first_of(
                         partial(self._handle, endpoint, request, call, arguments),
                         partial(_fail_on_disconnect, request),
                         partial(_fail_on_revocation, revoked),
                     )
+                    if call.warning:
+                        headers["chronos-warning"] = call.warning
+                    return result
         raise Timeout(f"no result within {endpoint.timeout_s:g} s; a change may still take effect")
 
     async def _handle(

@@ -30,9 +30,12 @@ from chronosdb.wire import limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import schedule_runs, span_ms
 from chronosdb.wire.errors import (
+    ChronosError,
     InvalidArgument,
     NotFound,
 )
+from chronosdb.wire.managed_schedules import restoration_warning
+from chronosdb.wire.meta import decode_meta
 from chronosdb.wire.zones import interval_warning, zone_name
 
 routes: Final = Routes("Schedules")
@@ -152,7 +155,11 @@ async def put_schedule(call: Call, name: Name, body: NewSchedule) -> Schedule:
     runs = schedule_runs(body.expires_after, body.overlap)
     spec = m.ScheduleSpec(body.topic, payload, body.raw_key(), meta, timetable, catch_up, *runs)
     put = partial(call.session.put_schedule, paused=bool(body.paused), resume=body.paused is False)
-    return await _shown(call, (await call.retry(put, name, spec=spec)).schedule, Runs())
+    reply = await call.retry(put, name, spec=spec)
+    call.warning = reply.warning
+    shown = await _shown(call, reply.schedule, Runs())
+    shown.warning = reply.warning or shown.warning
+    return shown
 
 
 @routes.get(_SCHEDULE)
@@ -164,6 +171,9 @@ async def get_schedule(call: Call, name: Name, query: Runs) -> Schedule:
 @routes.delete(_SCHEDULE)
 async def delete_schedule(call: Call, name: Name) -> None:
     """Delete a schedule and cancel its pending events."""
+    with suppress(ChronosError):  # The deletion reports its own errors.
+        schedule = await call.session.get_schedule(name)
+        call.warning = restoration_warning(name, decode_meta(schedule.spec.meta))
     await call.session.delete_schedule(name)
 
 
