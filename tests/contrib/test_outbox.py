@@ -429,3 +429,26 @@ def test_a_row_can_keep_an_event_or_limit_its_wait(db, dsn, table, name):
     drain(db, table)
     assert payloads(db, name, 2) == ["first", "other"]
     assert db.get(name, "a").schedule_ts <= now_ms() + 3_600_000
+
+
+def test_a_burst_that_waited_in_the_table_is_one_burst(db, name, dsn, table):
+    due = {"at": now_ms() + 1000}
+    with committed(dsn) as connection:
+        for text in "abc":
+            outbox.publish(
+                connection, name, f"keep {text}", message_id="k", **due, if_pending="keep"
+            )
+            outbox.publish(connection, name, f"replace {text}", message_id="r", **due, replace=True)
+    until(lambda: now_ms() > due["at"])
+    drain(db, table)
+    assert [one.payload for one in db.replay(name, by="fired")] == [b"keep a", b"replace c"]
+
+
+def test_a_row_can_replace_or_keep_until_the_start(db, name, dsn, table):
+    db.create_group(name, "g")
+    for options in ({"replace": True, "max_wait": "1h"}, {"replace": True}, {"if_pending": "keep"}):
+        with committed(dsn) as connection:
+            outbox.publish(connection, name, "", message_id="a", until="started", **options)
+        drain(db, table)
+    assert db.get(name, "a").offset == 1
+    assert db.group(name, "g").lag == 1

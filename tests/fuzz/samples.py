@@ -76,6 +76,8 @@ FROM_CLIENT: tuple[m.ClientMessage, ...] = (
     m.Replace(1, "orders", 0, _BATCH, bytes(16)),
     m.Debounce(1, "orders", 0, _BATCH, bytes(16), max_wait_ms=1000),
     m.KeepPending(1, "orders", 0, _BATCH, bytes(16)),
+    m.ReplaceUnstarted(1, "orders", 0, _BATCH, bytes(16), max_wait_ms=1000),
+    m.KeepUnstarted(1, "orders", 0, _BATCH, bytes(16), waited_ms=1000),
     m.Publish(1, "orders", 0, _BATCH, 1, 4),
     m.Get(1, "orders", 0, b"pay-42", 4),
     m.ListPending(1, "orders", 0, 0, 2**62, b"u7", (5, 6), 100, 65536),

@@ -155,6 +155,20 @@ def test_a_publish_can_keep_an_event_or_limit_its_wait(chronos, words) -> None:
     assert stored(chronos)[-1]["schedule_ts"] < old["schedule_ts"]
 
 
+@pytest.mark.parametrize("words", ["--file file", "p --id a"])
+def test_a_publish_can_keep_an_event_until_it_starts(chronos, words) -> None:
+    chronos("publish A old --id a")
+    chronos(f"publish A {words} --if-pending keep --until started", lines([{"id": "a"}]))
+    assert [event["payload"] for event in stored(chronos)] == ["old"]
+
+
+def test_the_printed_due_time_respects_max_wait(chronos) -> None:
+    printed = json.loads(
+        chronos("publish A p --id a --after 1d --replace --max-wait 1h --json").out
+    )
+    assert printed["schedule_ts"] <= stored(chronos)[0]["schedule_ts"]
+
+
 def test_the_output_of_consume_can_be_imported(chronos) -> None:
     chronos("publish A p --id a --at now")
     chronos("publish B --file -", chronos("consume A --group g --count 1 --json").out)

@@ -10,6 +10,7 @@ STATES = (
 _SETTLING = ("ack", "nack", "release", "transact")
 OPERATIONS = (
     *("publish", "replace", "keep", "get", "reschedule", "erase", "retry_now", "receive"),
+    *("replace until started", "keep until started"),
     *("cancel", "cancel queued", "cancel retries"),
     *("cancel_where", "cancel_where queued", "cancel_where retries", "restore"),
     *_SETTLING,

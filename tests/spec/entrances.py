@@ -30,6 +30,7 @@ def _pending_options(effect):
     """Return the arguments that say what a publish does to a pending event with its id."""
     hours = effect.content.max_wait
     options = {"replace": effect.verb == "replace", "max_wait": hours and f"{round(hours * 60)}m"}
+    options["until"] = effect.content.until
     return _given(options | {"if_pending": "keep" if effect.verb == "keep" else None})
 
 
@@ -285,19 +286,21 @@ class Kafka:
         return not code
 
 
+def add_effect(tx, effect):
+    content = effect.content
+    if effect.verb == "cancel":
+        tx.cancel(TOPIC, content.id, key=content.key)
+    elif effect.verb == "reschedule":
+        tx.reschedule(TOPIC, content.id, key=content.key, at=to_ms(content.at))
+    else:
+        tx.publish(TOPIC, content.payload, **event_fields(content), **_pending_options(effect))
+
+
 async def commit(block, effect):
     """Commit one effect in a transaction's block. Return whether the client warned of it."""
-    content = effect.content
     with _warnings() as warnings:
         async with block as tx:
-            if effect.verb == "cancel":
-                tx.cancel(TOPIC, content.id, key=content.key)
-            elif effect.verb == "reschedule":
-                tx.reschedule(TOPIC, content.id, key=content.key, at=to_ms(content.at))
-            else:
-                tx.publish(
-                    TOPIC, content.payload, **event_fields(content), **_pending_options(effect)
-                )
+            add_effect(tx, effect)
     return bool(warnings)
 
 

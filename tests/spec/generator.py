@@ -26,6 +26,8 @@ WEIGHTS = {
     "replace": 4,
     "debounce": 3,
     "keep": 3,
+    "supersede": 4,
+    "late_burst": 1.5,
     "repeat": 3,
     "cancel": 6,
     "reschedule": 3,
@@ -61,7 +63,7 @@ MAX_WAITS = (0.6, 1.8, 1.8, 2.4)
 LONG_WAIT = 3.9
 #: Mutants rely on the programs of the seeds up to this one, which therefore leave out these steps.
 FIXED_SEEDS = 100
-LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd")
+LATER_STEPS = ("debounce", "keep", "limit_keys", "crowd", "supersede", "late_burst")
 _CALLS = ("native", "blocking", "http")
 
 
@@ -99,6 +101,8 @@ THEMES = (
     Theme("cancel cancel_where replace reschedule restore", later=0.8),
     Theme("debounce replace keep advance reschedule", later=0.9),
     Theme("limit_keys crowd receive", {"max_attempts": 12}, {"mode": "fair"}, later=0.1),
+    Theme("supersede replace cancel late_burst nack receive", {"max_attempts": 12}, later=0.2),
+    Theme("limit_pending replace keep advance", {"partitions": 1}, via="transaction", later=0.9),
 )
 
 
@@ -155,7 +159,9 @@ class Generator:
                 continue
             arguments = getattr(self, f"_{name}")()
             yield (
-                "publish" if name in {"replace", "debounce", "keep", "repeat"} else name,
+                "publish"
+                if name in {"replace", "debounce", "keep", "supersede", "repeat"}
+                else name,
                 arguments,
             )
             if self._has_schedules and self._aside.random() < 0.25:
@@ -248,6 +254,25 @@ class Generator:
 
     def _keep(self):
         return {"via": self._via("transaction"), "keep": True, **self._successor()}
+
+    def _supersede(self):
+        step = self._pick(self._replace, self._debounce, self._keep)() | {"until": "started"}
+        events = [one for one in self._model.events if one.content.id]
+        started = [one for one in events if self._states(one) & {"running", "retrying"}]
+        if started and self._random.random() < 0.5:
+            event = self._pick(*started)
+            step |= {"id": event.content.id, "key": event.key}
+        return step
+
+    def _late_burst(self):
+        calls = []
+        target = self._target()
+        for _ in range(self._pick(1, 2, 4)):
+            fields = self._content() | target | {"at": self._later()}
+            fields.pop("expires", None)
+            self._published[-1] = fields | {"is_kafka": False}
+            calls.append((self._pick("replace", "keep"), fields))
+        return {"calls": calls, "hours": self._pick(1, 1, 3)}
 
     def _repeat(self):
         fields = dict(self._pick(*self._published))
@@ -371,7 +396,16 @@ class Generator:
         return self._ack() | how
 
     def _transact(self):
-        verbs = "publish", "publish", "replace", "debounce", "keep", "cancel", "reschedule"
+        verbs = (
+            "publish",
+            "publish",
+            "replace",
+            "debounce",
+            "keep",
+            "supersede",
+            "cancel",
+            "reschedule",
+        )
         verb = self._pick(*(one for one in verbs if one not in self._left_out))
         if verb == "publish":
             fields = self._pick(self._content(), dict(self._pick(*self._published)))
@@ -379,6 +413,9 @@ class Generator:
         elif verb == "debounce":
             verb = "replace"
             fields = self._successor() | {"max_wait": self._pick(*MAX_WAITS)}
+        elif verb == "supersede":
+            verb = self._pick("replace", "keep")
+            fields = self._successor() | {"until": "started"}
         elif verb in {"replace", "keep"}:
             fields = self._successor()
         else:

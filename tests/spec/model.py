@@ -49,6 +49,8 @@ class Content:
     expires: float | None = None
     #: Only for a replacement.
     max_wait: float | None = None
+    #: "started", for a replacement or a keep that also applies to fired events.
+    until: str | None = None
 
     @property
     def payload(self):
@@ -156,6 +158,8 @@ class Effect:
 
     verb: str
     content: Content
+    #: The hour of its call, once it is committed.
+    called: int | None = None
 
 
 class Model:
@@ -210,6 +214,22 @@ class Model:
         own = (one for one in reversed(self.logs[partition]) if not one.only_for)
         return next((one for one in own if one.content.id == message_id), None)
 
+    def unfinished_of(self, partition, message_id):
+        """Return an id's remembered, fired events that a group has yet to finish."""
+        return [
+            event
+            for event in self._fired_of(partition, message_id)
+            if not (event.withdrawn or self.is_expired(event))
+            if not self.groups
+            or any(group.outcomes[event].state in UNFINISHED for group in self.groups.values())
+        ]
+
+    def _fired_of(self, partition, message_id):
+        own = (one for one in self.logs[partition] if one.content.id == message_id)
+        return [
+            one for one in own if one.state == "fired" and not one.only_for and self._is_recent(one)
+        ]
+
     def _is_reserved(self, event):
         return event.state == "pending" or self.now - event.published < self.settings.window
 
@@ -232,8 +252,11 @@ class Model:
         self._store(content, partition)
         return "stored"
 
-    def replace(self, content):
-        """Store an event and cancel its predecessor, unless that is another key's timer."""
+    def replace(self, content, called=None, *, fires=True):
+        """Store an event and cancel its predecessor, unless that is another key's timer.
+
+        A predecessor that has fired since the hour of the call is withdrawn where it has not started.
+        """
         home = self.home(content.id, content.key)
         self.note_texts(content)
         if self.waits_too_long(content):
@@ -246,21 +269,47 @@ class Model:
         placed = [one for one in self.matches(content.id, content.key) if one.key == content.key]
         for event in filter(None, [old, *placed]):
             self._cancel(event)
+        last = self.holder(home, content.id)
+        for event in self.unfinished_of(home, content.id):
+            if content.until and event.key == content.key:
+                self._withdraw(event, "retries")
+            elif event is last and _was_pending(event, content, called):
+                self._withdraw(event, "queued")
         deadline = self._deadline(old, content.max_wait)
         if deadline and content.at:
             content = replace(content, at=min(content.at, deadline))
-        self._store(content, home).deadline = deadline
+        self._store(content, home, fires=fires).deadline = deadline
         return "stored"
 
-    def keep(self, content):
+    def keep(self, content, called=None, *, fires=True):
         """Store an event unless its id is pending in its home partition, whatever the content."""
         self.note_texts(content)
         if old := self._timer(content):
             return "conflict" if _is_foreign(old, content) else "duplicate pending"
+        if self._awaits_start(content, called):
+            return "duplicate fired"
         if self._is_stale(content):
             return "invalid"
-        self._store(content, self.home(content.id, content.key))
+        self._store(content, self.home(content.id, content.key), fires=fires)
         return "stored"
+
+    def _awaits_start(self, content, called):
+        """Tell whether a keep can rely on its id's last fired event, which waits in every group."""
+        home = self.home(content.id, content.key)
+        last = self.holder(home, content.id)
+        if content.until:
+            last = next(reversed(self._fired_of(home, content.id)), None)
+        if last not in self.unfinished_of(home, content.id) or last.key != content.key:
+            return False
+        waits = all(group.outcomes[last].state == "waiting" for group in self.groups.values())
+        return waits and bool(content.until or _was_pending(last, content, called))
+
+    def commit_late(self, effects, called):
+        """Apply a burst of one id and key, whose calls were made before any of its due times."""
+        for effect in effects:
+            if getattr(self, effect.verb)(effect.content, called, fires=False) == "conflict":
+                self.letters.append(Letter(effect.content, f"({effect.verb})"))
+        self._fire()
 
     def waits_too_long(self, content):
         return (content.max_wait or 0) > self.settings.window
@@ -287,6 +336,8 @@ class Model:
         if not 0 < self.max_pending <= len(self.pending()) or (content.at or 0) <= self.now:
             return False
         old = self.holder(self.home(content.id, content.key), content.id)
+        if effect.verb == "keep" and self._awaits_start(content, effect.called):
+            return False
         if effect.verb in {"replace", "keep"}:
             return not (old and old.state == "pending")
         return effect.verb == "publish" and not (
@@ -297,7 +348,7 @@ class Model:
         """Commit an effect. Return its answer as a separate call, or None if it has to wait."""
         self.note_texts(effect.content)
         if self.effects or self.is_full_for(effect):
-            self.effects.append(effect)
+            self.effects.append(replace(effect, called=self.now))
             return None
         return self._apply(effect)
 
@@ -316,7 +367,8 @@ class Model:
             answer = self.reschedule(content.id, content.key, content.at)
             has_failed = answer == {"invalid"}
         else:
-            answer = getattr(self, effect.verb)(content)
+            called = [] if effect.verb == "publish" else [effect.called]
+            answer = getattr(self, effect.verb)(content, *called)
             has_failed = answer in {"conflict", "invalid"}
         if has_failed:
             self.letters.append(Letter(content, f"({effect.verb})"))
@@ -330,10 +382,11 @@ class Model:
     def _is_stale(self, content):
         return content.at is None and content.expires is not None and content.expires <= self.now
 
-    def _store(self, content, partition, only_for=None):
+    def _store(self, content, partition, only_for=None, *, fires=True):
         log, due = self.logs[partition], self.now if content.at is None else content.at
         log.append(event := Event(content, partition, len(log), self.now, due, only_for))
-        self._fire()
+        if fires:
+            self._fire()
         return event
 
     def _fire(self):
@@ -352,12 +405,19 @@ class Model:
             event.cancelled_again |= event.state == "cancelled"
             self._cancel(event)
             if event.state == "cancelled":
-                answers.append({"cancelled"})
+                own = {"cancelled"}
             else:
-                answers.append(
-                    {"already_fired"} if reach == "pending" else self._take(event, reach)
-                )
+                own = {"already_fired"} if reach == "pending" else self._take(event, reach)
+            for earlier in () if reach == "pending" else self.earlier(event, key):
+                others = self._take(earlier, reach, follows_letters=False)
+                own = {a if a == b else "partly_cancelled" for a in own for b in others}
+            answers.append(own)
         return self._combined(answers, message_id, key)
+
+    def earlier(self, newest, key):
+        """Return the unfinished events that had the id of `newest`, under `key` if that is given."""
+        events = self.unfinished_of(newest.partition, newest.content.id)
+        return [one for one in events if one is not newest and key in {None, one.key}]
 
     def cancel_from_kafka(self, message_id, key, partition):
         """Apply a record with a null value. Without a key, it reaches every partition."""
@@ -454,10 +514,10 @@ class Model:
                 results |= {min(one, state, key=PRECEDENCE.index) for one in results}
         return results
 
-    def _take(self, event, reach):
+    def _take(self, event, reach, *, follows_letters=True):
         """Withdraw a fired event that was named by its id, and return the possible outcomes."""
         stopped = False
-        for group in self.groups.values() if reach == "retries" else ():
+        for group in self.groups.values() if reach == "retries" and follows_letters else ():
             last, outcome = self.latest(group, event)
             if last is not event:
                 outcome.state = "withdrawn" if _is_queued(outcome, reach) else outcome.state
@@ -819,6 +879,12 @@ class Model:
 
 def _within(event, key, end):
     return key in {None, event.key} and (end is None or event.due < end)
+
+
+def _was_pending(event, content, called):
+    """Tell whether a fired event has the key of `content`, and was due after the hour of its call."""
+    had_delay = event.content.at is not None
+    return called is not None and had_delay and event.key == content.key and event.due > called
 
 
 def _is_foreign(timer, content):

@@ -15,7 +15,7 @@ from chronosdb.client import Event, InvalidArgument, LeaseLost
 from tests.spec import audit
 from tests.spec.audit import PATIENCE_S, eventually, expect
 from tests.spec.consumers import CONSUMERS
-from tests.spec.entrances import ENTRANCES, Kafka, commit, http_event
+from tests.spec.entrances import ENTRANCES, Kafka, add_effect, commit, http_event
 from tests.spec.model import SLOW_RATE, Content, Effect, Model
 from tests.spec.schedules import Schedules
 from tests.spec.world import GRACE_S, HOUR_MS, TOPIC, to_ms
@@ -131,7 +131,10 @@ class Rules:
         effect = Effect("replace" if replace else "keep" if keep else "publish", content)
         if via != "transaction" and model.is_full_for(effect):
             return
-        self._cover(effect.verb, self._named(content.id, content.key))
+        if self._is_racy(effect, may_wait=via == "transaction"):
+            return
+        operation = f"{effect.verb} until started" if content.until else effect.verb
+        self._cover(operation, self._named(content.id, content.key))
         if via == "transaction" and model.waits_too_long(content):
             with suppress(InvalidArgument):
                 await commit(self.world.db.transaction(), effect)
@@ -145,12 +148,61 @@ class Rules:
             answer = await self._via(via).publish(effect)
             expect(effect.verb, answer, getattr(model, effect.verb)(content))
 
+    async def late_burst(self, calls, hours):
+        """Make some calls for one id and key in a transaction, and commit it hours later."""
+        model, called = self.model, self.model.now
+        effects = [Effect(verb, Content(**fields)) for verb, fields in calls]
+        first = effects[0].content
+        is_displaced = any(
+            one.partition != model.home(first.id, first.key)
+            for one in model.matches(first.id, first.key)
+        )
+        if model.max_pending or model.effects or is_displaced:
+            return
+        if any(one.content.at <= called for one in effects):
+            return
+        async with self.world.db.transaction() as tx:
+            for effect in effects:
+                add_effect(tx, effect)
+            await self.advance(hours)
+            self._posts.update(event.content.payload for event in model.settle())
+            await eventually(self._check_posts)
+            if self._may_be_held(first):  # The leader has changed.
+                await self.advance(1)
+        model.commit_late(effects, called)
+        await eventually(audit.stored, self.world, model)
+
+    def _may_be_held(self, content):
+        """Tell whether consumers may hold events of an id under leases that the node has lost."""
+        return self.model.now < self.model.leases_unknown_until and self._is_unfinished(content)
+
+    def _is_unfinished(self, content):
+        return bool(self.model.unfinished_of(self.model.home(content.id, content.key), content.id))
+
+    def _is_racy(self, effect, *, may_wait):
+        """Tell whether the result of a replace or a keep would depend on timing."""
+        content = effect.content
+        if effect.verb not in {"replace", "keep"}:
+            return False
+        # Effects that have waited may or may not be written together.
+        has_rival = any(one.content.id == content.id for one in self.model.effects)
+        return (may_wait and has_rival) or bool(content.until and self._may_be_held(content))
+
+    def _effects_await_starts(self):
+        """Tell whether a waiting effect will have to know what consumers have started."""
+        reusing = (one for one in self.model.effects if one.verb in {"replace", "keep"})
+        return any(self._is_unfinished(one.content) for one in reusing)
+
     async def _transact(self, block, effect):
         has_warned = await commit(block, effect)
+        content = effect.content
+        old = self.model.holder(self.model.home(content.id, content.key), content.id)
         answer = self.model.transact(effect)
         if effect.verb == "publish" and answer not in {None, "conflict", "invalid"}:
             is_dropped = answer in {"duplicate fired", "duplicate cancelled"}
-            expect("warning of a dropped publish", has_warned, is_dropped)
+            has_same_time = bool(old and content.at and old.content.at == content.at)
+            allowed = {is_dropped, is_dropped or (answer == "stored" and has_same_time)}
+            expect("warning of a dropped publish", has_warned, allowed)
         if self.world.cluster:
             await eventually(audit.stored, self.world, self.model)
 
@@ -159,6 +211,8 @@ class Rules:
         if reach != "pending" and model.now < model.leases_unknown_until:
             return
         if reach != "pending" and any(map(model.may_seem_unstarted, model.matches(id, key))):
+            return
+        if reach != "pending" and self._has_hidden_events(id, key):
             return
         self._cover("cancel" if reach == "pending" else f"cancel {reach}", self._named(id, key))
         if via == "transaction":
@@ -170,10 +224,20 @@ class Rules:
             answer = await self._via(via).cancel(id, key, reach)
             expect(f"cancel {reach}", answer, model.cancel(id, key, reach))
 
+    def _has_hidden_events(self, id, key):  # noqa: A002
+        """Tell whether an id has unfinished events behind one that is erased or has another key."""
+        model = self.model
+        found = {one.partition for one in model.matches(id, key)}
+        others = (index for index in range(len(model.logs)) if index not in found)
+        events = (one for index in others for one in model.unfinished_of(index, id))
+        return any(key in {None, one.key} for one in events)
+
     async def reschedule(self, via, id, key, at):  # noqa: A002
         model, events = self.model, self.model.matches(id, key)
         if len(events) > 1 and any(model.outlives(one, at or model.now) for one in events):
             return  # The others may or may not move.
+        if at is None and any(one.content.id == id for one in model.effects):
+            return  # A waiting effect was called only a moment before this due time.
         self._cover("reschedule", self._named(id, key))
         if via == "transaction":
             effect = Effect("reschedule", Content(id, key, 0, at))
@@ -260,7 +324,7 @@ class Rules:
             self._consumers[group] = CONSUMERS[consumer](self.world, self._nursery, groups[group])
 
     async def reset_group(self, via, group, to):
-        if group in self._consumers:
+        if group in self._consumers and not self._effects_await_starts():
             self._cover("reset_group", self.model.events)
             await self._close(group)
             await self._via(via).reset_group(group, to)
@@ -401,6 +465,8 @@ class Rules:
             return
         if verb == "reschedule" and len(model.matches(fields["id"], fields["key"])) > 1:
             return
+        if self._is_racy(effect, may_wait=False):
+            return
         event, got = self._take_held(group, index, "transact")
         if event:
             try:
@@ -449,6 +515,10 @@ class Rules:
 
     async def advance(self, hours):
         model = self.model
+        has_webhook = any(one.consumer == "webhook" for one in model.groups.values())
+        waiting = {one.content.id for one in model.effects if one.verb in {"replace", "keep"}}
+        if has_webhook and any(one.content.id in waiting for one in model.pending()):
+            return  # The webhook may or may not start that event before the effect arrives.
         self._cover("advance", model.events)
         await self._close_all()
         await self.world.revive()
@@ -494,7 +564,7 @@ class Rules:
 
     async def restart(self, how, partition, resume=False):
         """Restart a leader. With `resume`, the consumers stay, and keep what they are running."""
-        if self.world.cluster and how == "restore":
+        if (self.world.cluster and how == "restore") or self._effects_await_starts():
             return
         self._cover("restart", self.model.events)
         resume = resume and how != "restore"

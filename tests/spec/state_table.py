@@ -13,6 +13,7 @@ from tests.spec.model import Content, Model, Settings
 PAGE = Path(__file__).parents[2] / "docs/concepts.md"
 _TABLE = re.compile(r"(?<=<!-- generated: states -->\n\n).*?(?=\n<!-- end: states -->)", re.DOTALL)
 _EVENT = Content("id", "key", 1, at=0.5, expires=9.5)
+_SUCCESSOR = Content("id", "key", 2, at=20.5, until="started")
 
 #: The steps that lead from a publish to each state, in a topic with one group.
 _PATHS = {
@@ -38,12 +39,18 @@ _STEPS = {
     "fail": lambda model, *held: model.fail(*held, "", retry_at=5.5),
     "reject": lambda model, *held: model.fail(*held, "", final=True),
 }
-#: Two tables fit the page. Each operation returns the answers that the model allows.
+#: Three tables fit the page. Each operation returns the answers that the model allows.
 _CHANGES = {
     "`publish` again": lambda model: {model.publish(_EVENT).split()[0]},
     "`publish(replace=True)`": lambda model: {model.replace(Content("id", "key", 2, at=20.5))},
     '`publish(if_pending="keep")`': lambda model: {model.keep(_EVENT).split()[0]},
     "`reschedule`": lambda model: model.reschedule("id", "key", 5.5),
+}
+_UNTIL_STARTED = {
+    '`publish(replace=True, until="started")`': lambda model: {model.replace(_SUCCESSOR)},
+    '`publish(if_pending="keep", until="started")`': lambda model: {
+        model.keep(_SUCCESSOR).split()[0]
+    },
 }
 _CANCELS = {
     "`cancel`": lambda model: model.cancel("id", "key"),
@@ -77,7 +84,8 @@ def _table(operations):
 
 
 def current_page():
-    page, count = _TABLE.subn(f"{_table(_CHANGES)}\n{_table(_CANCELS)}", PAGE.read_text())
+    tables = "\n".join(map(_table, (_CHANGES, _UNTIL_STARTED, _CANCELS)))
+    page, count = _TABLE.subn(tables, PAGE.read_text())
     assert count == 1
     return page
 

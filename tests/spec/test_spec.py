@@ -45,6 +45,11 @@ def test_bursts_agree_with_the_model(seed):
     agrees(seed, 1)
 
 
+@pytest.mark.parametrize("seed", soak_after(4, seeds_about("supersede")))
+def test_replacing_and_keeping_until_the_start_agree_with_the_model(seed):
+    agrees(seed, 1)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_after(2, range(1, 5)))
 def test_a_cluster_agrees_with_the_model(seed):

@@ -82,7 +82,7 @@ from chronosdb.wire.arguments import (
 )
 from chronosdb.wire.batch import NOW
 from chronosdb.wire.bulk import OVERDUE_CHOICES, CancelPeriod, Overdue, PendingFilter
-from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, IfPending, Mode
+from chronosdb.wire.choices import AckLevel, ActiveState, GroupMode, IfPending, Mode, Until
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.event import (
     Data,
@@ -112,7 +112,7 @@ from chronosdb.wire.messages import (
     TopicInfo,
 )
 from chronosdb.wire.retention import RetentionWarning, window_warning
-from chronosdb.wire.reuse import TransactAtLevel4, check_reuse, needs_level_4
+from chronosdb.wire.reuse import check_reuse, transact_kind
 from chronosdb.wire.time_warning import warn_if_implausible
 
 T = TypeVar("T")
@@ -244,6 +244,7 @@ class Client:
         replace: bool = False,
         max_wait: Duration | None = None,
         if_pending: IfPending | None = None,
+        until: Until | None = None,
         idempotency_key: str | None = None,
     ) -> PublishResult:
         """Publish one event, and return once it is on disk.
@@ -269,6 +270,10 @@ class Client:
             max_wait: With `replace`, the time within which the event or a replacement of it is due.
             if_pending: "keep" stores nothing while `message_id` is pending, and otherwise a new
                 event, whatever the content.
+            until: For how long `replace` or `if_pending` applies to an earlier event: until that
+                is "due", which is the default, or until a handler has "started" it. With
+                "started", `replace` also withdraws the id's events that wait or retry, and "keep"
+                stores nothing while the id's event waits in every group.
             idempotency_key: With `replace` or `if_pending`, a name for this call. Once the call has
                 stored its event, repeating it with the same name and `message_id` within the dedup
                 window returns the first result, and changes nothing.
@@ -281,7 +286,7 @@ class Client:
             Conflict: `message_id` is in use with different content, and `replace` is not set; or
                 the event to replace or keep is pending under another key.
         """
-        reuses = replace or max_wait is not None or if_pending is not None
+        reuses = replace or max_wait is not None or if_pending is not None or until is not None
         event = new_event(
             payload_of(payload, json),
             # Assign the id now: it selects the partition and must be the same on every retry.
@@ -302,6 +307,7 @@ class Client:
                 replace=replace,
                 max_wait=max_wait,
                 if_pending=if_pending,
+                until=until,
                 idempotency_key=idempotency_key,
             )
             return result
@@ -340,6 +346,7 @@ class Client:
         replace: bool = False,
         max_wait: Duration | None = None,
         if_pending: IfPending | None = None,
+        until: Until | None = None,
         idempotency_key: str | None = None,
     ) -> list[PublishResult]:
         """Publish several events, and return one result per event, in order.
@@ -359,7 +366,10 @@ class Client:
         acks_level = check_acks(acks)
         batch = list(events)
         reusing = reusing_call(
-            check_reuse(replace, max_wait, if_pending), idempotency_key, self._ids
+            check_reuse(replace, max_wait, if_pending, until),
+            idempotency_key,
+            self._ids,
+            self._seams,
         )
         if not (publish_hooks and batch):
             return await self._publish_many(topic, batch, acks=acks_level, reusing=reusing)
@@ -469,8 +479,7 @@ class Client:
                 return None
             transaction_id = given or self._ids.token()
             encoded = EffectList.encode([effects])
-            kind = TransactAtLevel4 if needs_level_4(encoded) else m.Transact
-            request = kind(0, transaction_id, encoded)
+            request = transact_kind(encoded)(0, transaction_id, encoded)
             return warn_of_dropped(await self._cluster.call(request))
 
         return TransactionBlock(self._seams, commit)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+from array import array
 from collections.abc import Awaitable, Callable, Iterable
 from types import TracebackType
 from typing import Final, TypeAlias
@@ -14,10 +15,10 @@ from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.wire import Row, encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.arguments import check_name, due_time
+from chronosdb.wire.arguments import check_count, check_name, due_time
 from chronosdb.wire.batch import NOW, RELATIVE
-from chronosdb.wire.choices import IfPending
-from chronosdb.wire.effects import Verb, check_transaction_size, with_wait
+from chronosdb.wire.choices import IfPending, Until
+from chronosdb.wire.effects import Verb, check_transaction_size, packed
 from chronosdb.wire.event import (
     Data,
     Duration,
@@ -30,6 +31,7 @@ from chronosdb.wire.event import (
     check_message_id,
 )
 from chronosdb.wire.json_payload import NO_JSON, payload_of
+from chronosdb.wire.limits import MAX_TIME_MS
 from chronosdb.wire.meta import encode_meta
 from chronosdb.wire.reuse import Reuse, check_reuse
 from chronosdb.wire.text import text_id
@@ -45,13 +47,14 @@ class EffectList:
     """The collected effects of one transaction, by topic."""
 
     def __init__(self) -> None:
-        self.by_topic: dict[str, list[tuple[Verb, Row]]] = {}
+        #: Each effect with the time of its call, if it is a replace or a keep, or else with 0.
+        self.by_topic: dict[str, list[tuple[Verb, Row, int]]] = {}
         #: The topics to which it publishes under an id that the application chose.
         self.with_ids: set[str] = set()
         self.count = self.nbytes = 0
         self.ended = False
 
-    def add(self, topic: str, verb: Verb, row: Row) -> None:
+    def add(self, topic: str, verb: Verb, row: Row, called_ms: int = 0) -> None:
         """Add an effect, or raise InvalidArgument if the transaction would exceed a limit."""
         if self.ended:
             raise RuntimeError("the transaction has ended: add effects inside its `with` block")
@@ -60,12 +63,12 @@ class EffectList:
         check_transaction_size(topics, self.count + 1, self.nbytes + nbytes)
         self.count += 1
         self.nbytes += nbytes
-        self.by_topic.setdefault(topic, []).append((verb, row))
+        self.by_topic.setdefault(topic, []).append((verb, row, called_ms))
 
     @staticmethod
     def encode(lists: Iterable[EffectList]) -> list[m.TopicEffects]:
         """Encode the effects of one or more transactions for a single request."""
-        by_topic: dict[str, list[tuple[Verb, Row]]] = {}
+        by_topic: dict[str, list[tuple[Verb, Row, int]]] = {}
         with_ids: set[str] = set()
         for one in lists:
             with_ids |= one.with_ids
@@ -73,9 +76,10 @@ class EffectList:
                 by_topic.setdefault(topic, []).extend(effects)
         encoded = []
         for topic, effects in by_topic.items():
-            verbs, rows = zip(*effects, strict=True)
+            verbs, rows, times_ms = zip(*effects, strict=True)
             batch = memoryview(encode_batch(rows))
-            encoded.append(m.TopicEffects(topic, bytes(verbs), batch, topic in with_ids))
+            called = array("q", times_ms).tobytes() if any(times_ms) else b""
+            encoded.append(m.TopicEffects(topic, bytes(verbs), batch, topic in with_ids, called))
         return encoded
 
 
@@ -118,6 +122,7 @@ class Transaction:
         replace: bool = False,
         max_wait: Duration | None = None,
         if_pending: IfPending | None = None,
+        until: Until | None = None,
     ) -> str:
         """Add a publish, and return the event's message id. See `Client.publish`."""
         event = new_event(
@@ -131,7 +136,7 @@ class Transaction:
             expires_after=expires_after,
             now_ms=self._now_ms,
         )
-        return self._publish(topic, event, check_reuse(replace, max_wait, if_pending))
+        return self._publish(topic, event, check_reuse(replace, max_wait, if_pending, until))
 
     def publish_many(
         self,
@@ -141,13 +146,20 @@ class Transaction:
         replace: bool = False,
         max_wait: Duration | None = None,
         if_pending: IfPending | None = None,
+        until: Until | None = None,
+        called_ts: int | None = None,
     ) -> list[str]:
-        """Add a publish for each event, and return their message ids."""
-        check_events(batch := list(events))
-        reuse = check_reuse(replace, max_wait, if_pending)
-        return [self._publish(topic, event, reuse) for event in batch]
+        """Add a publish for each event, and return their message ids.
 
-    def _publish(self, topic: str, event: Event, reuse: Reuse | None) -> str:
+        A program that passes on earlier calls gives their time as `called_ts`, in epoch ms.
+        `replace` and `if_pending` are judged as of then.
+        """
+        check_events(batch := list(events))
+        reuse = check_reuse(replace, max_wait, if_pending, until)
+        called_ms = 0 if called_ts is None else check_count("called_ts", called_ts, 0, MAX_TIME_MS)
+        return [self._publish(topic, event, reuse, called_ms) for event in batch]
+
+    def _publish(self, topic: str, event: Event, reuse: Reuse | None, called_ms: int = 0) -> str:
         if reuse and event.message_id is None:
             raise reuse.missing_id()
         is_named = event.message_id is not None and not reuse
@@ -157,9 +169,11 @@ class Transaction:
         flags = RELATIVE if event.relative or due_ms == NOW else 0
         body = event.key or b"", encode_meta(event.meta), event.payload
         row = Row(name.encode(), due_ms, *body, flags, event.expires_ts)
-        if reuse and reuse.max_wait_ms:
-            row = with_wait(row, reuse.max_wait_ms)
-        self._add(topic, reuse.verb if reuse else Verb.PUBLISH, row)
+        if reuse is None:
+            self._add(topic, Verb.PUBLISH, row)
+        else:
+            verb, row = packed(reuse.verb, row, reuse.terms)
+            self._add(topic, verb, row, called_ms or self._now_ms())
         if is_named:
             self._with_ids.add(topic)
         return name

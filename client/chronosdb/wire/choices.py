@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Literal, TypeAlias
 if TYPE_CHECKING:
     AckLevel: TypeAlias = Literal["leader", "quorum", "all"]
     IfPending: TypeAlias = Literal["keep"]
+    Until: TypeAlias = Literal["due", "started"]
     #: The modes that a client can ask for, and those that a group can have.
     Mode: TypeAlias = Literal["ordered", "shared", "keyed", "fair"]
     GroupMode: TypeAlias = Literal[Mode, "kafka"]
@@ -24,4 +25,4 @@ if TYPE_CHECKING:
     ]
 else:
     AckLevel = Mode = GroupMode = EventState = FoundState = ActiveState = OutcomeState = str
-    IfPending = str
+    IfPending = Until = str

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Sequence
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -27,6 +28,10 @@ class Verb(IntEnum):
     KEEP = 4
     #: REPLACE, with `max_wait` in the first bytes of the payload. Needs feature level 4.
     DEBOUNCE = 5
+    #: REPLACE and KEEP, with their `Terms` in the first bytes of the payload. They can also apply to
+    #: an event that has fired, unless a handler has started it. They need feature level 5.
+    REPLACE_UNSTARTED = 6
+    KEEP_UNSTARTED = 7
 
     @property
     def label(self) -> str:
@@ -36,13 +41,50 @@ class Verb(IntEnum):
 
 #: The verbs that store no event, and those that store one in the place of another.
 CHANGES: Final = frozenset({Verb.CANCEL, Verb.RESCHEDULE})
-REPLACEMENTS: Final = frozenset({Verb.REPLACE, Verb.DEBOUNCE})
-_WAIT_BYTES: Final = 8
+REPLACEMENTS: Final = frozenset({Verb.REPLACE, Verb.DEBOUNCE, Verb.REPLACE_UNSTARTED})
+#: The value of `Terms.called_ms` for `until="started"`. It precedes every due time.
+UNTIL_STARTED: Final = -(2**63)
+
+_TERMS: Final = struct.Struct("<Qq")
+#: For each verb whose payload begins with terms: its plain form, and the size of those terms.
+_PACKED: Final[dict[int, tuple[Verb, int]]] = {
+    Verb.DEBOUNCE: (Verb.REPLACE, 8),
+    Verb.REPLACE_UNSTARTED: (Verb.REPLACE, _TERMS.size),
+    Verb.KEEP_UNSTARTED: (Verb.KEEP, _TERMS.size),
+}
+_PLAIN_VERBS: Final = bytes(_PACKED.get(verb, (verb,))[0] for verb in range(256))
 
 
-def with_wait(row: Row, max_wait_ms: int) -> Row:
-    """Return the row of a DEBOUNCE."""
-    return row._replace(payload=max_wait_ms.to_bytes(_WAIT_BYTES, "little") + row.payload)
+class Terms(NamedTuple):
+    """The options of a REPLACE or a KEEP."""
+
+    #: 0 for no limit.
+    max_wait_ms: int = 0
+    #: When the call was made, or 0 if that is unknown. An event that was due later counts as
+    #: pending until a handler starts it.
+    called_ms: int = 0
+
+    @property
+    def until_started(self) -> bool:
+        """Whether the call has `until="started"`."""
+        return self.called_ms == UNTIL_STARTED
+
+
+def has_call_times(verbs: bytes) -> bool:
+    """Tell whether some effects may apply to events that have fired."""
+    return Verb.REPLACE_UNSTARTED in verbs or Verb.KEEP_UNSTARTED in verbs
+
+
+def packed(verb: Verb, row: Row, terms: Terms) -> tuple[Verb, Row]:
+    """Return the effect that stands for a REPLACE or a KEEP with some terms."""
+    if terms.called_ms:
+        verb = Verb.KEEP_UNSTARTED if verb == Verb.KEEP else Verb.REPLACE_UNSTARTED
+    elif terms.max_wait_ms:
+        verb = Verb.DEBOUNCE
+    else:
+        return verb, row
+    _, size = _PACKED[verb]
+    return verb, row._replace(payload=_TERMS.pack(*terms)[:size] + row.payload)
 
 
 class Effects(NamedTuple):
@@ -60,30 +102,57 @@ class Effects(NamedTuple):
             return self
         return Effects(bytes(map(self.verbs.__getitem__, indices)), self.batch.select(indices))
 
-    def unpacked(self) -> tuple[Effects, dict[int, int]]:
-        """Return the effects with each DEBOUNCE as a REPLACE, and their `max_wait` by index.
+    @property
+    def plain_verbs(self) -> bytes:
+        """The verbs, with REPLACE or KEEP in place of each that has terms."""
+        return self.verbs.translate(_PLAIN_VERBS)
+
+    def terms(self) -> dict[int, Terms]:
+        """Return the terms of the effects that have some, by index.
 
         Raises:
-            InvalidArgument: a DEBOUNCE is too short to hold one.
+            InvalidArgument: a payload is too short to hold them.
         """
-        if Verb.DEBOUNCE not in self.verbs:
-            return self, {}
-        batch = self.batch
-        waits_ms: dict[int, int] = {}
-        rows = []
+        if self.plain_verbs == self.verbs:
+            return {}
+        found = {}
         for i, verb in enumerate(self.verbs):
-            payload = batch.payload(i)
-            if verb == Verb.DEBOUNCE:
-                if len(payload) < _WAIT_BYTES:
-                    raise InvalidArgument(f"a debounce begins with {_WAIT_BYTES} bytes of max_wait")
-                waits_ms[i] = int.from_bytes(payload[:_WAIT_BYTES], "little")
-                payload = payload[_WAIT_BYTES:]
-            body = batch.key(i) or b"", batch.meta(i), payload
-            rows.append(
-                Row(batch.message_id(i), batch.due[i], *body, batch.flags[i], batch.expires(i))
-            )
-        verbs = self.verbs.replace(bytes([Verb.DEBOUNCE]), bytes([Verb.REPLACE]))
-        return Effects(verbs, EventBatch(encode_batch(rows))), waits_ms
+            if verb in _PACKED:
+                _, size = _PACKED[verb]
+                head = self.batch.payload(i)[:size]
+                if len(head) < size:
+                    name = Verb(verb).name.lower()
+                    raise InvalidArgument(f"a {name} begins with {size} bytes of options")
+                found[i] = Terms(*_TERMS.unpack(head.ljust(_TERMS.size, b"\0")))
+        return found
+
+    def unpacked(self) -> tuple[Effects, dict[int, Terms]]:
+        """Return the effects with plain verbs and payloads, and their `terms`."""
+        terms = self.terms()
+        if not terms:
+            return self, terms
+        rows = [self._plain_row(i) for i in range(self.batch.count)]
+        return Effects(self.plain_verbs, EventBatch(encode_batch(rows))), terms
+
+    def called_at(self, times_ms: Sequence[int]) -> Effects:
+        """Return the effects with the time of each call in its terms, except where that is 0."""
+        all_terms = self.terms()
+        verbs = bytearray(self.plain_verbs)
+        rows = []
+        for i, called_ms in enumerate(times_ms):
+            row = self._plain_row(i)
+            if verbs[i] in {Verb.REPLACE, Verb.KEEP}:
+                terms = all_terms.get(i, Terms())
+                terms = terms._replace(called_ms=terms.called_ms or called_ms)
+                verbs[i], row = packed(Verb(verbs[i]), row, terms)
+            rows.append(row)
+        return Effects(bytes(verbs), EventBatch(encode_batch(rows)))
+
+    def _plain_row(self, i: int) -> Row:
+        batch = self.batch
+        _, size = _PACKED.get(self.verbs[i], (None, 0))
+        body = batch.key(i) or b"", batch.meta(i), batch.payload(i)[size:]
+        return Row(batch.message_id(i), batch.due[i], *body, batch.flags[i], batch.expires(i))
 
     @classmethod
     def joined(cls, parts: Sequence[Effects]) -> Effects:

@@ -1,42 +1,75 @@
-"""The options of a publish that uses an id again: `replace`, `max_wait` and `if_pending`."""
+"""The options of a publish that uses an id again: `replace`, `max_wait`, `if_pending` and `until`."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import span_ms
-from chronosdb.wire.effects import Verb
+from chronosdb.wire.effects import UNTIL_STARTED, Terms, Verb, has_call_times
 from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.limits import MAX_DELAY_MS
+
+#: A call that has waited this long is judged as of when it was made.
+LATE_CALL_MS: Final = 250
 
 
 class Reuse(NamedTuple):
     """What a publish does about a pending event with its id. One that has ended is no obstacle."""
 
+    #: REPLACE or KEEP.
     verb: Verb
-    #: Above 0 exactly for a DEBOUNCE.
+    #: As in `Terms`.
     max_wait_ms: int = 0
+    called_ms: int = 0
 
     @classmethod
-    def of(cls, request: m.Replace) -> Reuse:
-        """Return what a request asks for."""
+    def of(cls, request: m.Replace, now_ms: int = 0) -> Reuse:
+        """Return what a request asks for. `now_ms` is needed for a request that has waited."""
         if isinstance(request, m.Debounce):
-            return cls(Verb.DEBOUNCE, request.max_wait_ms)
-        return KEEP if isinstance(request, m.KeepPending) else REPLACE
+            return cls(Verb.REPLACE, request.max_wait_ms)
+        if not isinstance(request, m.ReplaceUnstarted | m.KeepUnstarted):
+            return KEEP if isinstance(request, m.KeepPending) else REPLACE
+        called_ms = UNTIL_STARTED if request.waited_ms is None else now_ms - request.waited_ms
+        if isinstance(request, m.KeepUnstarted):
+            return cls(Verb.KEEP, called_ms=called_ms)
+        return cls(Verb.REPLACE, request.max_wait_ms, called_ms)
+
+    @property
+    def keeps(self) -> bool:
+        """Whether the earlier event stays, in place of the new one."""
+        return self.verb == Verb.KEEP
+
+    @property
+    def terms(self) -> Terms:
+        """The options besides the verb."""
+        return Terms(self.max_wait_ms, self.called_ms)
 
     @property
     def request(self) -> Callable[..., m.Replace]:
         """The constructor of its request, which takes the fields of a `Replace`."""
+        if self.terms.until_started:
+            return self._unstarted_request(None)
         if self.max_wait_ms:
             return partial(m.Debounce, max_wait_ms=self.max_wait_ms)
-        return m.KeepPending if self == KEEP else m.Replace
+        return m.KeepPending if self.keeps else m.Replace
+
+    def request_after(self, waited_ms: int) -> Callable[..., m.Replace]:
+        """Return `request` for a call that was made `waited_ms` ago, and a node of feature level 5."""
+        if waited_ms < LATE_CALL_MS or self.terms.until_started:
+            return self.request
+        return self._unstarted_request(min(waited_ms, MAX_DELAY_MS))
+
+    def _unstarted_request(self, waited_ms: int | None) -> Callable[..., m.Replace]:
+        if self.keeps:
+            return partial(m.KeepUnstarted, waited_ms=waited_ms)
+        return partial(m.ReplaceUnstarted, waited_ms=waited_ms, max_wait_ms=self.max_wait_ms)
 
     def missing_id(self, events: str = "the event") -> InvalidArgument:
         """Return the error for events that have no id."""
-        if self == KEEP:
+        if self.keeps:
             return InvalidArgument(f"if_pending needs the message_id of {events} to keep")
         return InvalidArgument(f"replace=True needs the message_id of {events} to replace")
 
@@ -45,12 +78,25 @@ REPLACE: Final = Reuse(Verb.REPLACE)
 KEEP: Final = Reuse(Verb.KEEP)
 
 
-def check_reuse(replace: bool, max_wait: object, if_pending: object) -> Reuse | None:
+def check_reuse(
+    replace: bool, max_wait: object, if_pending: object, until: object = None
+) -> Reuse | None:
     """Validate these options of a publish without a node. Return None if none is set.
 
     Raises:
         TypeError, InvalidArgument: one is invalid, or contradicts another.
     """
+    reuse = _check_verb(replace, max_wait, if_pending)
+    if until is None:
+        return reuse
+    if until not in ("due", "started"):
+        raise InvalidArgument(f"until can only be 'due' or 'started', not {until!r:.40}")
+    if reuse is None:
+        raise InvalidArgument("until says how long replace or if_pending applies: set one of them")
+    return reuse._replace(called_ms=UNTIL_STARTED) if until == "started" else reuse
+
+
+def _check_verb(replace: bool, max_wait: object, if_pending: object) -> Reuse | None:
     if if_pending is not None:
         if if_pending != "keep":
             raise InvalidArgument(f"if_pending can only be 'keep', not {if_pending!r:.40}")
@@ -67,12 +113,15 @@ def check_reuse(replace: bool, max_wait: object, if_pending: object) -> Reuse | 
         )
     if not (max_wait_ms := span_ms("max_wait", max_wait, MAX_DELAY_MS)):
         raise InvalidArgument("max_wait must be above 0; leave it out for no limit")
-    return Reuse(Verb.DEBOUNCE, max_wait_ms)
+    return Reuse(Verb.REPLACE, max_wait_ms)
 
 
-def needs_level_4(effects: Iterable[m.TopicEffects]) -> bool:
-    """Tell whether a transaction has `max_wait` or `if_pending`."""
-    return any(Verb.KEEP in one.verbs or Verb.DEBOUNCE in one.verbs for one in effects)
+def transact_kind(effects: Sequence[m.TopicEffects]) -> type[m.Transact]:
+    """Return the request whose feature level is the one that a transaction's verbs need."""
+    verbs = b"".join(one.verbs for one in effects)
+    if has_call_times(verbs):
+        return TransactAtLevel5
+    return TransactAtLevel4 if Verb.KEEP in verbs or Verb.DEBOUNCE in verbs else m.Transact
 
 
 class TransactAtLevel4(m.Transact, frozen=True, array_like=True, tag=142):
@@ -80,3 +129,10 @@ class TransactAtLevel4(m.Transact, frozen=True, array_like=True, tag=142):
 
     level = 4
     feature = "max_wait or if_pending"
+
+
+class TransactAtLevel5(m.Transact, frozen=True, array_like=True, tag=142):
+    """Like `TransactAtLevel4`, for the verbs of the next level."""
+
+    level = 5
+    feature = 'until="started"'

@@ -640,6 +640,8 @@ export interface components {
             max_wait?: (number | string) | null;
             /** @description Store nothing while the id is pending, and otherwise a new event. */
             if_pending?: "keep" | null;
+            /** @description Whether `replace` or `if_pending` applies to an earlier event until it is due, which is the default, or until a handler has started it. */
+            until?: ("due" | "started") | null;
             /** @description Unique to one call, so that a repeat with `replace` or `if_pending` stores nothing. */
             idempotency_key?: string | null;
             /** @description The event's key, as text. Events with the same key share a partition. */
@@ -1546,6 +1548,8 @@ export interface operations {
                 max_wait?: number | string;
                 /** @description Store nothing while the id is pending, and otherwise a new event. */
                 if_pending?: "keep";
+                /** @description The end of the period of cancel times, which is not part of it. */
+                until?: "due" | "started";
                 /** @description Whether the node waits up to 10 s for a partition that is full or has no leader. */
                 retry?: boolean;
             };

@@ -16,6 +16,8 @@ export interface PublishOptions {
   max_wait?: Duration;
   /** Store nothing while the id is pending, and otherwise a new event. */
   if_pending?: "keep";
+  /** Whether `replace` or `if_pending` applies to an earlier event until it is due, or started. */
+  until?: "due" | "started";
 }
 
 interface Entry {
@@ -109,10 +111,10 @@ export class Publisher {
   }
 
   #queue(topic: string, given: PublishOptions, json: string): Promise<Published> {
-    const { acks, replace, if_pending } = given;
+    const { acks, replace, if_pending, until } = given;
     const max_wait = duration("max_wait", given.max_wait);
     const idempotency_key = replace || if_pending ? randomUUID() : undefined;
-    const options = { acks, replace, max_wait, if_pending, idempotency_key };
+    const options = { acks, replace, max_wait, if_pending, until, idempotency_key };
     const lane = this.#lanes.get(topic) ?? { topic, waiting: [] };
     if (!this.#lanes.has(topic)) {
       this.#lanes.set(topic, lane);
@@ -217,9 +219,9 @@ export class Publisher {
   #request({ topic }: Lane, entries: Entry[]) {
     const { hasLevel4 } = this.#api;
     const events = entries.map((entry) => {
-      // An older node refuses these two options, which is better than losing them.
-      const { max_wait, if_pending } = entry.options;
-      return hasLevel4 || max_wait || if_pending ? withOptions(entry) : entry.json;
+      // An older node refuses these options, which is better than losing them.
+      const { max_wait, if_pending, until } = entry.options;
+      return hasLevel4 || max_wait || if_pending || until ? withOptions(entry) : entry.json;
     });
     const { acks, replace } = entries[0]?.options ?? {};
     const query = hasLevel4 ? { retry: false } : { acks, replace };
@@ -259,7 +261,7 @@ function resolveStored(entries: Entry[], error: ChronosError): Entry[] {
 
 function checkOptions(topic: string, options: PublishOptions): void {
   objectName("topic", topic);
-  checkFields("the options", options, ["acks", "replace", "max_wait", "if_pending"]);
+  checkFields("the options", options, ["acks", "replace", "max_wait", "if_pending", "until"]);
 }
 
 function encode(event: NewEvent, { replace, if_pending }: PublishOptions): string {

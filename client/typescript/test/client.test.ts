@@ -125,6 +125,14 @@ describe("publishing", { concurrency: true }, () => {
     );
   });
 
+  it("keeps an event that is due until a handler starts it", async (t) => {
+    const { db, topic } = await setUp(t);
+    const options = { if_pending: "keep", until: "started" } as const;
+    await db.publish(topic, { id: "a", json: 1 }, options);
+    const second = await db.publish(topic, { id: "a", json: 2 }, options);
+    assert.equal(second.duplicate, true);
+  });
+
   it("finishes publishes before it closes", async (t) => {
     const { db, topic } = await setUp(t);
     const published = db.publish(topic, { json: 1 });

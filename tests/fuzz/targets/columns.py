@@ -20,7 +20,7 @@ from chronosdb.node.api.transactions import decode_leases
 from chronosdb.node.partition.runs import decode_running, decode_runs
 from chronosdb.wire import BatchBuilder, EventBatch, Row, encode_batch
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import Verb, with_wait
+from chronosdb.wire.effects import Effects, Terms, Verb, packed
 from chronosdb.wire.errors import InvalidArgument, ProtocolError
 from chronosdb.wire.letters import Selection
 from chronosdb.wire.messages.replay import ReplayBy
@@ -174,18 +174,21 @@ def _leases(data: bytes) -> Feature:
 
 
 def _effects(data: bytes) -> Feature:
-    """Check that a transaction's verbs and rows are rejected, or lose only their `max_wait`."""
+    """Check that a transaction's verbs and rows are rejected, or lose only their terms."""
     verbs, _, blob = data.partition(b"|cut|")
     try:
         effects, longest_ms = decode_effects(m.TopicEffects("t", verbs, memoryview(blob)))
     except (ProtocolError, InvalidArgument) as error:
         return error_feature(error)
-    plain, waits_ms = effects.unpacked()
-    assert longest_ms == max(waits_ms.values(), default=0)
-    assert Verb.DEBOUNCE not in plain.verbs
-    rows = enumerate(_rows(plain.batch))
-    packed = [with_wait(row, waits_ms[i]) if i in waits_ms else row for i, row in rows]
-    assert packed == _rows(effects.batch)
+    plain, terms = effects.unpacked()
+    assert longest_ms == max((one.max_wait_ms for one in terms.values()), default=0)
+    assert max(plain.verbs) <= Verb.KEEP
+    rows = enumerate(zip(plain.verbs, _rows(plain.batch), strict=True))
+    again = [packed(Verb(verb), row, terms.get(i, Terms())) for i, (verb, row) in rows]
+    batch = EventBatch(encode_batch([row for _, row in again]))
+    repacked, same_terms = Effects(bytes(verb for verb, _ in again), batch).unpacked()
+    assert _rows(repacked.batch) == _rows(plain.batch)
+    assert same_terms == {i: one for i, one in terms.items() if one != Terms()}
     return frozenset(verbs)
 
 
@@ -196,7 +199,7 @@ def _fix_up_effects(data: bytes, random: Random) -> bytes:
 
 def _effect_seeds() -> Iterator[bytes]:
     row = Row(b"cart-7", 1_900_000_000_000, b"u7", b"", b"payload")
-    rows = [row, with_wait(row, 60_000), row._replace(payload=b"")]
+    rows = [row, packed(Verb.REPLACE, row, Terms(60_000))[1], row._replace(payload=b"")]
     yield bytes([Verb.PUBLISH, Verb.DEBOUNCE, Verb.CANCEL]) + b"|cut|" + encode_batch(rows)
     yield bytes([Verb.KEEP]) + b"|cut|" + encode_batch([row])
 

@@ -34,6 +34,8 @@ SPEC = m.ScheduleSpec("idle", b"", None, b"", DAILY, "all")
 REQUESTS = [
     (m.Publish(0, "idle", 0, BATCH), "publish topic idle"),
     (m.Debounce(0, "idle", 0, BATCH, b"d" * 16), "publish topic idle, change topic idle"),
+    (m.ReplaceUnstarted(0, "idle", 0, BATCH, b"r" * 16), "publish topic idle, change topic idle"),
+    (m.KeepUnstarted(0, "idle", 0, BATCH, b"u" * 16), "publish topic idle"),
     (m.KeepPending(0, "idle", 0, BATCH, b"k" * 16), "publish topic idle"),
     (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
     (

@@ -19,8 +19,9 @@ from chronosdb.client.cli.time_options import cli_due, cli_time, current_zone, t
 from chronosdb.client.cli.values import parse_header, parsed_by, struct_json
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.runtime.seams import Seams
-from chronosdb.wire.arguments import ACKS
-from chronosdb.wire.choices import AckLevel, IfPending
+from chronosdb.wire.arguments import ACKS, span_ms
+from chronosdb.wire.choices import AckLevel, IfPending, Until
+from chronosdb.wire.limits import MAX_DELAY_MS
 from chronosdb.wire.reuse import check_reuse
 from chronosdb.wire.text import quoted
 from chronosdb.wire.times import format_time, is_now, parse_delay_ms
@@ -123,6 +124,12 @@ def _parse_import_id(text: str) -> str:
     type=click.Choice(["keep"]),
     help="Store nothing while the id is pending, and otherwise a new event.",
 )
+@click.option(
+    "--until",
+    type=click.Choice(["due", "started"]),
+    help="With --replace or --if-pending: whether that applies to an earlier event until it is due,"
+    " or until a handler has started it.  [default: due]",
+)
 @click.option("--key", help="Partitioning key. Events with the same key go to the same partition.")
 @click.option(
     "--meta",
@@ -211,11 +218,18 @@ def publish(
     replace: bool,
     max_wait: str | None,
     if_pending: IfPending | None,
+    until: Until | None,
     **event_options: Any,
 ) -> None:
     """Publish one event or a file of events."""
-    check_reuse(replace, max_wait, if_pending)
-    given = {"acks": acks, "replace": replace, "max_wait": max_wait, "if_pending": if_pending}
+    check_reuse(replace, max_wait, if_pending, until)
+    given = {
+        "acks": acks,
+        "replace": replace,
+        "max_wait": max_wait,
+        "if_pending": if_pending,
+        "until": until,
+    }
     how: dict[str, Any] = {name: value for name, value in given.items() if value is not None}
     if source is None:
         if names := _given(_FILE_OPTIONS):
@@ -304,7 +318,10 @@ def _publish_one(
             now_ms=lambda: now_ms,
         )
         [result] = await db.publish_many(topic, [event], **how)
-        return result, now_ms if event.schedule_ts is None else event.schedule_ts
+        due_ms = now_ms if event.schedule_ts is None else event.schedule_ts
+        if "max_wait" in how:
+            due_ms = min(due_ms, now_ms + span_ms("max_wait", how["max_wait"], MAX_DELAY_MS))
+        return result, due_ms
 
     _show(app, *app.run(send), max_wait=how.get("max_wait"))
 

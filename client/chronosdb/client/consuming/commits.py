@@ -38,7 +38,7 @@ from chronosdb.wire.errors import (
     Timeout,
 )
 from chronosdb.wire.limits import MAX_TRANSACTION_TOPICS
-from chronosdb.wire.reuse import TransactAtLevel4, needs_level_4
+from chronosdb.wire.reuse import transact_kind
 
 #: Limits of a merged request. Even if each effect has its own topic, the request is valid.
 _MERGED_EFFECTS: Final = MAX_TRANSACTION_TOPICS
@@ -144,8 +144,8 @@ class CommitSender:
             connection, subscription = await self._route(slices, where)
             fields = (where.topic, self.options.group, where.number, subscription, chunk.since_ms)
             try:
-                if needs_level_4(effects):
-                    connection.require(TransactAtLevel4.level, TransactAtLevel4.feature)
+                kind = transact_kind(effects)
+                connection.require(kind.level, kind.feature)
                 reply = connection.send_request(
                     lambda n: m.Commit(n, *fields, leases, token, effects)
                 )

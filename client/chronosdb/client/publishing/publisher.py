@@ -11,7 +11,7 @@ from itertools import chain, repeat
 from typing import Final, NamedTuple
 
 from chronosdb.client.network.cluster import Cluster
-from chronosdb.client.network.connection import RequestFactory
+from chronosdb.client.network.connection import Connection, RequestFactory
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.publishing.columns import (
     Columns,
@@ -27,13 +27,14 @@ from chronosdb.client.publishing.shared_frames import (
     check_count,
 )
 from chronosdb.client.results import PublishResult
+from chronosdb.client.runtime.seams import Seams
 from chronosdb.client.topics import Topics
 from chronosdb.wire import Event, partition_for
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import check_text
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.messages.events import states_of
-from chronosdb.wire.reuse import REPLACE, Reuse
+from chronosdb.wire.reuse import Reuse
 
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
@@ -45,6 +46,14 @@ class ReusingCall(NamedTuple):
 
     reuse: Reuse
     id: bytes
+    began_ms: int
+    now_ms: Callable[[], int]
+
+    def request(self, connection: Connection | None) -> Callable[..., m.Replace]:
+        """Return the constructor of the request that is about to be sent on a connection."""
+        if connection is None or connection.welcome.feature_level < m.ReplaceUnstarted.level:
+            return self.reuse.request
+        return self.reuse.request_after(self.now_ms() - self.began_ms)
 
 
 class _Piece(NamedTuple):
@@ -105,7 +114,9 @@ async def _publish(
             pieces.append(_Piece(number, group, small))
         else:
             pieces += (_Piece(number, indices) for indices in columns.cut(group))
-    requests = _requests(topic, partitions, columns, pieces, acks, reusing=reusing)
+    requests = _requests(
+        topic, partitions, columns, pieces, acks, reusing=reusing, connection_to=cluster.open
+    )
     # A retry can overtake a pipelined request, and the last replacement of an id must win.
     one_by_one = reusing is not None and len(set(columns.ids)) < len(columns.ids)
     outcomes: list[m.Published | ChronosError | None] = []
@@ -150,6 +161,7 @@ def _requests(
     acks: int | None,
     *,
     reusing: ReusingCall | None,
+    connection_to: Callable[[Partition], Connection | None],
 ) -> Iterator[tuple[Partition, RequestFactory, int]]:
     """Yield publish requests, encoding each only when it can be sent."""
     for piece in pieces:
@@ -162,24 +174,32 @@ def _requests(
             request = publish_request(partition, partitions, batch, acks)
         else:
             token = replace_token(reusing.id, piece.indices[0], picked(columns.ids, piece.indices))
-            request = publish_request(
-                partition, partitions, batch, acks, token, reuse=reusing.reuse
-            )
+            fields = topic, piece.partition, batch, token, acks, partitions
+            request = partial(_reusing_request, reusing, partial(connection_to, partition), fields)
         yield partition, request, len(batch)
 
 
+def _reusing_request(
+    reusing: ReusingCall,
+    connection: Callable[[], Connection | None],
+    fields: tuple[object, ...],
+    number: int,
+) -> m.Message:
+    return reusing.request(connection())(number, *fields)
+
+
 def reusing_call(
-    reuse: Reuse | None, idempotency_key: str | None, new_ids: IdGenerator
+    reuse: Reuse | None, idempotency_key: str | None, new_ids: IdGenerator, seams: Seams
 ) -> ReusingCall | None:
     """Identify a call that reuses ids. Return None for a plain publish."""
     if idempotency_key is None:
-        return ReusingCall(reuse, new_ids.token()) if reuse else None
+        return ReusingCall(reuse, new_ids.token(), seams.now_ms(), seams.now_ms) if reuse else None
     if not (reuse and check_text("idempotency_key", idempotency_key, _KEY_CHARS)):
         raise InvalidArgument(
             "idempotency_key must not be empty, and needs replace=True or if_pending;"
             " otherwise message_id alone makes a publish idempotent"
         )
-    return ReusingCall(reuse, idempotency_key.encode())
+    return ReusingCall(reuse, idempotency_key.encode(), seams.now_ms(), seams.now_ms)
 
 
 def replace_token(call_id: bytes, first: int, ids: Iterable[bytes]) -> bytes:
@@ -193,18 +213,12 @@ def publish_request(
     partitions: int,
     batch: memoryview,
     acks: int | None = None,
-    token: bytes = b"",
-    *,
-    reuse: Reuse = REPLACE,
 ) -> RequestFactory:
     """Return a function that builds a publish request for a batch, given a request id.
 
-    `partitions` is the number of partitions that the client believes the topic has. With a `token`,
-    the request reuses ids.
+    `partitions` is the number of partitions that the client believes the topic has.
     """
     topic, number = partition
-    if token:
-        return lambda request: reuse.request(request, topic, number, batch, token, acks, partitions)
     return lambda request: m.Publish(request, topic, number, batch, acks, partitions)
 
 

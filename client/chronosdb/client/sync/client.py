@@ -34,7 +34,7 @@ from chronosdb.client.sync.transaction import blocking_transaction
 from chronosdb.client.sync.wrapper import SyncWrapper, blocking, streaming
 from chronosdb.client.transaction import Transaction
 from chronosdb.wire.arguments import BUFFER_BYTES, check_acks, check_name
-from chronosdb.wire.choices import AckLevel, IfPending, Mode
+from chronosdb.wire.choices import AckLevel, IfPending, Mode, Until
 from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.event import Data, Duration, Event, Key, MessageId, Meta, Time
 from chronosdb.wire.json_payload import NO_JSON, payload_of
@@ -234,6 +234,7 @@ class SyncClient(SyncWrapper[Client]):
         replace: bool = False,
         max_wait: Duration | None = None,
         if_pending: IfPending | None = None,
+        until: Until | None = None,
         idempotency_key: str | None = None,
     ) -> PublishResult:
         """Publish an event, and wait until it is on disk; see `Client.publish`."""
@@ -253,11 +254,12 @@ class SyncClient(SyncWrapper[Client]):
                 replace=replace,
                 max_wait=max_wait,
                 if_pending=if_pending,
+                until=until,
                 idempotency_key=idempotency_key,
             )
         client = self._wrapped
         ids, seams = client._ids, client._seams  # noqa: SLF001 - not public
-        reuse = check_reuse(replace, max_wait, if_pending)
+        reuse = check_reuse(replace, max_wait, if_pending, until)
         if reuse and message_id is None:
             raise reuse.missing_id("every event")
         event = new_event(
@@ -271,7 +273,7 @@ class SyncClient(SyncWrapper[Client]):
             expires_after=expires_after,
             now_ms=seams.now_ms,
         )
-        reusing = reusing_call(reuse, idempotency_key, ids)
+        reusing = reusing_call(reuse, idempotency_key, ids, seams)
         publish, level = direct.publish, check_acks(acks)
         if not publish_hooks:
             return publish(check_name("topic", topic), event, level, reusing)

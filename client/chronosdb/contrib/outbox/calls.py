@@ -6,7 +6,7 @@ from typing import Any, Literal
 
 from chronosdb.client import InvalidArgument, check_reuse, prepare_event
 from chronosdb.contrib.outbox.sql import adapt
-from chronosdb.contrib.outbox.table import Table, Verb
+from chronosdb.contrib.outbox.table import UNTIL_STARTED, Table, Verb
 
 
 def create_table(connection: object) -> None:
@@ -22,6 +22,7 @@ def publish(
     replace: bool = False,
     max_wait: object = None,
     if_pending: Literal["keep"] | None = None,
+    until: Literal["due", "started"] | None = None,
     **options: Any,
 ) -> str:
     """Publish an event if the connection's transaction commits, and return its message id.
@@ -34,18 +35,21 @@ def publish(
         replace: As for `Client.publish`.
         max_wait: As for `Client.publish`. It counts from when the row is relayed.
         if_pending: As for `Client.publish`.
+        until: As for `Client.publish`.
         **options: `json`, `message_id`, `key`, `meta`, `at`, `after`, `expires_at` and
             `expires_after`, as for `Client.publish`. A delay counts from this call.
 
     Raises:
         TypeError, InvalidArgument: an argument is invalid. The transaction is unharmed.
     """
-    reuse = check_reuse(replace, max_wait, if_pending)
+    reuse = check_reuse(replace, max_wait, if_pending, until)
     if reuse and options.get("message_id") is None:
         raise reuse.missing_id()
     verb: Verb = "replace" if replace else if_pending or "publish"
     if reuse and reuse.max_wait_ms:
         verb += f" {reuse.max_wait_ms}ms"
+    if until == "started":
+        verb += UNTIL_STARTED
     return _insert(connection, verb, topic, payload, **options)
 
 

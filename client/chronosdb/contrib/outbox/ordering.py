@@ -10,7 +10,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from chronosdb.contrib.outbox.table import Earlier, Row
+from chronosdb.contrib.outbox.table import UNTIL_STARTED, Earlier, Row
 from chronosdb.contrib.task_identity import is_schedule, split_band, task_headers
 
 
@@ -43,7 +43,12 @@ def order(rows: Sequence[Row], parked: Sequence[Earlier]) -> Order:
 
 def _supersedes(row: Row, earlier: Earlier) -> bool:
     """Tell whether a row settles everything that an earlier one for its event would."""
-    return row.verb.partition(" ")[0] in {"cancel", "replace", earlier.verb}
+    return _action(row.verb) in {"cancel", "replace", _action(earlier.verb)}
+
+
+def _action(verb: str) -> str:
+    """Return a verb without its options."""
+    return verb.removesuffix(UNTIL_STARTED).partition(" ")[0]
 
 
 def _concerns(row: Row, earlier: Earlier) -> bool:

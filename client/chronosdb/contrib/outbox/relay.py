@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
+from functools import partial
 from queue import Empty, SimpleQueue
 from typing import Final
 
@@ -29,7 +30,7 @@ from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.outbox.celery_tasks import CeleryTasks
 from chronosdb.contrib.outbox.creation import create_topic, without_header
 from chronosdb.contrib.outbox.ordering import order
-from chronosdb.contrib.outbox.table import Row, Table
+from chronosdb.contrib.outbox.table import UNTIL_STARTED, Row, Table
 
 #: It has no NullHandler, so that failures reach stderr even if logging is not configured.
 log: Final = logging.getLogger("chronosdb.outbox")
@@ -196,13 +197,23 @@ class Relay:
 
 
 def _add(tx: Transaction, row: Row, event: Event) -> None:
-    match row.verb:
-        case "publish" | "replace":
-            tx.publish_many(row.topic, [event], replace=row.verb == "replace")
+    plain = row.verb.removesuffix(UNTIL_STARTED)
+    reuse = partial(
+        tx.publish_many,
+        row.topic,
+        [event],
+        until=None if plain == row.verb else "started",
+        called_ts=row.created_ms,
+    )
+    match plain:
+        case "publish":
+            tx.publish_many(row.topic, [event])
+        case "replace":
+            reuse(replace=True)
         case "keep":
-            tx.publish_many(row.topic, [event], if_pending="keep")
+            reuse(if_pending="keep")
         case verb if verb.startswith("replace "):
-            tx.publish_many(row.topic, [event], replace=True, max_wait=verb.partition(" ")[2])
+            reuse(replace=True, max_wait=verb.partition(" ")[2])
         case "cancel":
             tx.cancel(row.topic, row.message_id, key=event.key)
         case "reschedule":
@@ -221,5 +232,5 @@ def _is_refusal(error: ChronosError) -> bool:
     if isinstance(error, AuthError):
         return "needs" in error.details
     if isinstance(error, Conflict):
-        return "needs feature level 4" in error.message
+        return "needs feature level" in error.message
     return isinstance(error, (NotFound, InvalidArgument))

@@ -16,7 +16,9 @@ from chronosdb.client import Event, InvalidArgument, Seams
 from chronosdb.contrib.outbox.sql import Sql
 
 #: "publish", "replace", "keep", "cancel", "reschedule", or "replace" with a `max_wait`: "replace 50ms".
+#: With `until="started"`, the verb ends with UNTIL_STARTED.
 Verb: TypeAlias = str
+UNTIL_STARTED: Final = "/started"
 
 _TYPES: Final = {
     "postgresql": {
@@ -97,6 +99,7 @@ class Row(NamedTuple):
     due_ms: int | None
     relative: bool
     expires_ms: int | None
+    created_ms: int
 
     def event(self) -> Event:
         """Return the row's event. Raises InvalidArgument if somebody has damaged the row."""
@@ -229,7 +232,7 @@ class Table:
         """Return the rows of the stamped batch, oldest first."""
         rows = self._sql(
             "SELECT id, batch, verb, topic, message_id, key, meta, payload, due_ms, relative,"
-            " expires_ms FROM chronos_outbox WHERE batch IS NOT NULL ORDER BY id"
+            " expires_ms, created_ms FROM chronos_outbox WHERE batch IS NOT NULL ORDER BY id"
         )
         return [Row(*row) for row in rows]
 

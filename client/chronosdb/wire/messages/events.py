@@ -15,6 +15,8 @@ from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Millis, Partit
 Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
 #: Identifies a request across its retries.
 RequestToken: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
+#: For how long a call has been waiting to be sent, in ms.
+Waited: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 #: The states of an event, by their code in `Published.states`.
 STATES: Final[tuple[EventState, ...]] = ("pending", "fired", "cancelled")
 
@@ -72,6 +74,32 @@ class KeepPending(Replace, frozen=True, array_like=True, tag=145):
 
     level = 4
     feature = "if_pending"
+
+
+class ReplaceUnstarted(Replace, frozen=True, array_like=True, tag=520):
+    """A `Replace` that also withdraws earlier events from the groups that have not started them.
+
+    Without `waited_ms`, it withdraws all that wait or retry. Otherwise the call was made that long
+    ago, and it withdraws only an event that was pending then. A `max_wait_ms` of 0 is no limit.
+    """
+
+    level = 5
+    feature = 'until="started"'
+
+    waited_ms: Waited | None = None
+    max_wait_ms: Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)] = 0
+
+
+class KeepUnstarted(Replace, frozen=True, array_like=True, tag=521):
+    """A `KeepPending` that also keeps an event which has fired, and waits in every group.
+
+    With `waited_ms`, it does so only if the event was pending that long ago.
+    """
+
+    level = 5
+    feature = 'until="started"'
+
+    waited_ms: Waited | None = None
 
 
 def states_of(response: Published, count: int) -> list[EventState | None]:

@@ -19,12 +19,14 @@ class TopicEffects(Struct, frozen=True, array_like=True):
     """A transaction's effects on one topic; see `chronosdb.wire.effects.Effects`.
 
     `has_ids` says that the application chose the id of a publish, which may therefore be dropped.
+    `called` is empty, or has an i64 per effect: when a replace or keep was called, or else 0.
     """
 
     topic: Name
     verbs: Annotated[bytes, Meta(min_length=1, max_length=MAX_TRANSACTION_EFFECTS)]
     batch: memoryview
     has_ids: bool = False
+    called: bytes = b""
 
 
 MAX_LISTED_DROPS: Final = 32

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import struct
+from array import array
 from collections.abc import Callable, Sequence
 from functools import partial
 from hashlib import blake2b
@@ -12,22 +13,25 @@ from typing import Final
 import trio
 
 from chronosdb.node.api.events import encode_placement
+from chronosdb.node.api.gathering import Gatherings
 from chronosdb.node.api.locator import Locator
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time, timeout_error
+from chronosdb.node.groups.superseding import Superseder
 from chronosdb.node.partition.partition import Partition
-from chronosdb.node.partition.stored.relay_records import entries_of
+from chronosdb.node.partition.stored.relay_records import Entry, entries_of
 from chronosdb.node.partition.writing.deadlines import check_wait
+from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome
 from chronosdb.node.partition.writing.transactions import CommitResult, Inputs, Transaction
 from chronosdb.node.peers.fanout import RESPONSE_TIMEOUT_MS
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardTransact
 from chronosdb.node.runtime.future import Future, await_callback
-from chronosdb.raft import TopicInfo
+from chronosdb.raft import FeatureLevel, TopicInfo
 from chronosdb.wire import EventBatch, partition_for
 from chronosdb.wire import messages as m
-from chronosdb.wire.effects import CHANGES, Effects, check_transaction_size
+from chronosdb.wire.effects import CHANGES, Effects, Verb, check_transaction_size
 from chronosdb.wire.errors import ChronosError, InvalidArgument, NotFound
 from chronosdb.wire.limits import MAX_ACK_RUNS, MAX_DELAY_MS
 from chronosdb.wire.messages.transactions import MAX_LISTED_DROPS
@@ -42,21 +46,35 @@ COPIES_MAX: Final = 100_000
 class Transactions:
     """Commits the transactions that this node receives."""
 
-    def __init__(self, broker: Broker, locator: Locator, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, broker: Broker, locator: Locator, superseder: Superseder, now_ms: Callable[[], int]
+    ) -> None:
+        self.gatherings = Gatherings()
+        self._superseder = superseder
         self._broker = broker
         self._locator = locator
         self._now_ms = now_ms
         broker.router.serve(ForwardTransact, self._transact_here)
         for kind in (m.Replace, m.Debounce, m.KeepPending):
             broker.router.serve(kind, self._replace_here)
+        for kind in (m.ReplaceUnstarted, m.KeepUnstarted):
+            broker.router.serve(kind, self._reuse_unstarted)
+        broker.relay.write_effects = superseder.write
 
     async def commit(
         self, leader: Partition, token: bytes, inputs: Inputs, effects: Sequence[m.TopicEffects]
     ) -> m.Committed:
         """Commit effects together with the ack of `inputs`, which are deliveries of `leader`."""
-        routed, dropped = await self._routed(effects)
-        commit = partial(leader.commit, Transaction(token, routed, inputs))
-        return _committed(await await_callback(commit), dropped)
+        routed, dropped = await self._routed(leader, effects)
+
+        async def commit(fired: FiredEvents) -> CommitResult:
+            return await await_callback(
+                partial(leader.commit, Transaction(token, routed, inputs), fired)
+            )
+
+        own = None if isinstance(routed, ChronosError) else routed.get(leader.log_name)
+        result = await self._superseder.write(leader, [] if own is None else [own], commit)
+        return _committed(result, dropped)
 
     def may_be_displaced(self, topic: str) -> bool:
         """Tell whether a replacement must search all partitions of a topic. Raises NotFound."""
@@ -64,15 +82,10 @@ class Transactions:
 
     async def replace(self, leader: Partition, request: m.Replace, outcome: PublishOutcome) -> None:
         """Queue a replacement. Events that are in other partitions are cancelled as its effects."""
-        topic = self._broker.topic(leader.id.topic)
         batch = EventBatch(request.batch)
         reuse = Reuse.of(request)
-        effects = Effects(bytes([reuse.verb]) * batch.count, batch)
-        entries = [
-            entry
-            for index, cancels in (await self._locator.displaced(topic, effects)).items()
-            for entry in entries_of(_log(topic, index), cancels, leader.transaction_bytes)
-        ]
+        entries = await self._cancels_elsewhere(leader, batch, reuse)
+        self.gatherings.make_way(leader, request.batch)
         submit = partial(
             leader.publish,
             batch,
@@ -85,9 +98,48 @@ class Transactions:
             submit(outcome)
             return
         placement: Placement = await await_callback_in_time(submit)
+        await self._flush(leader, entries)
+        outcome(placement)
+
+    async def _reuse_unstarted(self, leader: Partition, request: m.Replace) -> m.Published:
+        """Write a replace or a keep that may also apply to fired events."""
+        batch = EventBatch(request.batch)
+        reuse = Reuse.of(request, leader.now_ms)
+        entries = await self._cancels_elsewhere(leader, batch, reuse)
+
+        async def write(fired: FiredEvents) -> Placement:
+            done = Future[Placement | ChronosError]()
+
+            def submit() -> None:
+                options = request.acks, request.token, reuse
+                try:
+                    leader.publish(batch, done.set, *options, elsewhere=entries, fired=fired)
+                except ChronosError as error:
+                    done.set(error)
+
+            await self.gatherings.submit(leader, batch, reuse.called_ms, submit)
+            return await _in_time(done)
+
+        effects = Effects(bytes([reuse.verb]) * batch.count, batch)
+        placement = await self._superseder.write(leader, [effects], write, reuse.terms)
+        await self._flush(leader, entries)
+        return encode_placement(placement)
+
+    async def _cancels_elsewhere(
+        self, leader: Partition, batch: EventBatch, reuse: Reuse
+    ) -> list[Entry]:
+        """Return the effects that cancel the replaced events which are in other partitions."""
+        topic = self._broker.topic(leader.id.topic)
+        effects = Effects(bytes([reuse.verb]) * batch.count, batch)
+        return [
+            entry
+            for index, cancels in (await self._locator.displaced(topic, effects)).items()
+            for entry in entries_of(_log(topic, index), cancels, leader.transaction_bytes)
+        ]
+
+    async def _flush(self, leader: Partition, entries: Sequence[Entry]) -> None:
         with trio.move_on_after(_FLUSH_S):
             await self._broker.relay.flush(leader, [entry.target for entry in entries])
-        outcome(placement)
 
     async def transact(
         self, user: str, transaction_id: bytes, effects: list[m.TopicEffects]
@@ -102,15 +154,11 @@ class Transactions:
     async def _replace_here(self, leader: Partition, request: m.Replace) -> m.Published:
         done = Future[Placement | ChronosError]()
         await self.replace(leader, request, done.set)
-        with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
-            if isinstance(placement := await done.get(), ChronosError):
-                raise placement
-            return encode_placement(placement)
-        raise timeout_error()
+        return encode_placement(await _in_time(done))
 
     async def _transact_here(self, leader: Partition, request: ForwardTransact) -> m.Committed:
-        effects, dropped = await self._routed(request.effects)
-        commit = partial(leader.commit, Transaction(request.token, effects))
+        effects, dropped = await self._routed(leader, request.effects)
+        commit = partial(leader.commit, Transaction(request.token, effects), FiredEvents())
         result: CommitResult = await await_callback_in_time(commit)
         if not isinstance(effects, ChronosError):
             with trio.move_on_after(_FLUSH_S):
@@ -118,7 +166,7 @@ class Transactions:
         return _committed(result, dropped)
 
     async def _routed(
-        self, effects: Sequence[m.TopicEffects]
+        self, source: Partition, effects: Sequence[m.TopicEffects]
     ) -> tuple[dict[m.LogName, Effects] | ChronosError, list[tuple[str, bytes]]]:
         """Split effects by partition, and list the publishes that will be dropped.
 
@@ -130,7 +178,10 @@ class Transactions:
             return error, []
         routed: dict[m.LogName, Effects] = {}
         dropped: list[tuple[str, bytes]] = []
-        for sent, (topic, some) in zip(effects, checked, strict=True):
+        for sent, (topic, plain) in zip(effects, checked, strict=True):
+            some = plain
+            if sent.called and source.feature_level >= FeatureLevel.V5:
+                some = plain.called_at(array("q", sent.called))
             if sent.has_ids:
                 dropped += ((topic.name, one) for one in await self._locator.dropped(topic, some))
             if topic.partitions == 1:
@@ -169,6 +220,15 @@ class Transactions:
         return checked
 
 
+async def _in_time(done: Future[Placement | ChronosError]) -> Placement:
+    """Wait for the outcome of a publish, and raise it if it is an error."""
+    with trio.move_on_after(RESPONSE_TIMEOUT_MS / 1000):
+        if isinstance(placement := await done.get(), ChronosError):
+            raise placement
+        return placement
+    raise timeout_error()
+
+
 def _log(topic: TopicInfo, index: int) -> m.LogName:
     return m.LogName(topic.name, topic.id, index)
 
@@ -200,10 +260,18 @@ def _decoded(one: m.TopicEffects) -> tuple[Effects, int]:
     if len(one.verbs) != batch.count:
         raise InvalidArgument(f"each effect on topic {one.topic!r} needs exactly one verb")
     effects = Effects(one.verbs, batch)
-    unpacked, waits_ms = effects.unpacked()
+    unpacked, terms = effects.unpacked()
     unpacked.batch.check_limits()
-    if not all(0 < wait_ms <= MAX_DELAY_MS for wait_ms in waits_ms.values()):
-        raise InvalidArgument(f"max_wait must be 1 to {MAX_DELAY_MS} ms")
+    waits_ms = {i: own.max_wait_ms for i, own in terms.items()}
+    for i, wait_ms in waits_ms.items():
+        if wait_ms > MAX_DELAY_MS or (one.verbs[i] == Verb.DEBOUNCE and not wait_ms):
+            raise InvalidArgument(f"max_wait must be 1 to {MAX_DELAY_MS} ms")
+        if wait_ms and one.verbs[i] == Verb.KEEP_UNSTARTED:
+            raise InvalidArgument("a keep takes no max_wait")
+    if len(one.called) not in {0, 8 * batch.count}:
+        raise InvalidArgument(f"`called` needs 8 bytes for each effect on topic {one.topic!r}")
+    if one.called and min(array("q", one.called)) < 0:
+        raise InvalidArgument("the time of a call cannot be negative")
     for i, verb in enumerate(one.verbs):
         if verb in CHANGES and (batch.payload_len[i] or batch.meta_len[i]):
             raise InvalidArgument("a cancel or reschedule takes neither a payload nor headers")

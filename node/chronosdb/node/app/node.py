@@ -57,6 +57,7 @@ from chronosdb.node.groups.pull_server import PullServer
 from chronosdb.node.groups.puller import Puller
 from chronosdb.node.groups.steering import Steering
 from chronosdb.node.groups.stories import Stories
+from chronosdb.node.groups.superseding import Superseder
 from chronosdb.node.groups.withdrawing import Withdrawer
 from chronosdb.node.health.certificate import certificate_problems, tls_metrics
 from chronosdb.node.health.clock_steps import clock_metrics, clock_notices, log_steps
@@ -434,7 +435,7 @@ class Node:
         return Backend(
             broker=broker,
             metadata=metadata,
-            transactions=Transactions(broker, locator, env.clock.now_ms),
+            transactions=Transactions(broker, locator, Superseder(withdrawer), env.clock.now_ms),
             consumers=consumers,
             groups=groups,
             controls=controls,

@@ -8,11 +8,11 @@ the last entry together with its effects, and so applies each entry once (guaran
 from __future__ import annotations
 
 import logging
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Container, Iterable, Sequence
 from contextlib import nullcontext
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Final, Protocol
+from typing import Final, Protocol, TypeAlias
 
 import trio
 
@@ -29,6 +29,7 @@ from chronosdb.node.partition.stored.relay_records import (
     leading,
 )
 from chronosdb.node.partition.writing import failed_effects
+from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.proposals import Outcome, WriteProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.node.peers import fanout_messages as f
@@ -39,7 +40,7 @@ from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.raft import TopicInfo
 from chronosdb.wal import Draft
-from chronosdb.wire.effects import Effects
+from chronosdb.wire.effects import Effects, has_call_times
 from chronosdb.wire.errors import ChronosError, NotFound
 from chronosdb.wire.messages import LogName
 
@@ -54,6 +55,10 @@ _CONFIRM_S: Final = 0.1
 _RETRY_MIN_S: Final = 0.05
 _RETRY_MAX_S: Final = 1.0
 _WARN_S: Final = 10.0
+
+_WriteEffects: TypeAlias = Callable[
+    [Partition, Iterable[Effects], Callable[[FiredEvents], Awaitable[Serial]]], Awaitable[Serial]
+]
 
 
 class Topics(router.Topics, dead_letters.Topics, Protocol):
@@ -95,6 +100,8 @@ class Relay:
     def __init__(self, topics: Topics, routes: router.Router) -> None:
         self._topics = topics
         self._router = routes
+        #: Replaced by the layer that can ask consumers about fired events.
+        self.write_effects: _WriteEffects = lambda _leader, _effects, submit: submit(FiredEvents())
         self._lanes = Lanes[tuple[Partition, LogName], _Lane]()
         #: Held by a failing lane, so that a stuck target ties up a single request.
         self._probing = KeyedLock[LogName]()
@@ -126,7 +133,13 @@ class Relay:
         """Apply a source's entries for one partition, and return the last serial applied."""
         for target in {entry.target for _, entry in entries}:
             self._topic_of(target)
-        return await router.await_callback_in_time(partial(partition.receive, source, entries))
+
+        async def submit(fired: FiredEvents) -> Serial:
+            receive = partial(partition.receive, source, entries, fired)
+            return await router.await_callback_in_time(receive)
+
+        with_terms = (one.effects for _, one in entries if has_call_times(one.verbs))
+        return await self.write_effects(partition, with_terms, submit)
 
     def sources(self, topics: Container[str]) -> set[Partition]:
         """Return this node's partitions that hold effects for some topics."""

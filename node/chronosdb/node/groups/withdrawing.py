@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import nullcontext, suppress
 from functools import partial
+from itertools import groupby
 from typing import Final
 
 import numpy as np
 
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import await_callback_in_time
+from chronosdb.node.groups import id_history
 from chronosdb.node.groups.consumers import Consumers
 from chronosdb.node.groups.holders import Holders
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
@@ -22,8 +25,8 @@ from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.peers.fanout_messages import NO_REQUEST
 from chronosdb.sched import RunSet
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.routing import Outcome
+from chronosdb.wire.errors import InvalidArgument, Overloaded
+from chronosdb.wire.routing import Outcome, is_named_by
 
 #: The positions that one request examines, times the number of groups: this bounds its record.
 _PAGE_POSITIONS: Final = 8192
@@ -48,7 +51,7 @@ class Withdrawer:
                 await leader.withdrawals.write(_checked(leader, plan))
 
     async def withdraw_one(self, leader: Partition, request: m.Withdraw) -> m.Changed:
-        """Cancel an event, or withdraw it from the groups that have not started it."""
+        """Cancel an id's events, or withdraw them from the groups that have not started them."""
         message_id, retries = request.message_id, isinstance(request, m.WithdrawRetries)
         cancel = partial(leader.change, message_id, None, key=request.key)
         outcome: Outcome = await await_callback_in_time(cancel)
@@ -63,11 +66,37 @@ class Withdrawer:
                     successors = await self._stories.successors(leader, found.offset, position)
                 own = RunSet([(position, position + 1)])
                 plan = await self._withdraw(leader, own, successors, retries=retries)
-                if position in leader.outcomes.withdrawn:
-                    outcome = "cancelled"
-                elif plan.by_group or plan.earlier:
-                    outcome = "partly_cancelled"
+                outcome = _outcome(leader, own, plan)
+        [newest] = await leader.offsets_of([message_id])
+        events = [] if newest is None else await id_history.unfinished_before(leader, newest)
+        positions = [one.position for one in events if is_named_by(one.key, request.key)]
+        for own in _nearby(leader, positions):
+            plan = await self._withdraw(leader, own, {}, retries=retries)
+            outcome = _combined(outcome, _outcome(leader, own, plan))
         return m.Changed(NO_REQUEST, outcome)
+
+    async def supersede(
+        self, leader: Partition, positions: Iterable[int], *, retries: bool
+    ) -> None:
+        """Withdraw replaced events. A group that may hold them under lost leases keeps them."""
+        for own in _nearby(leader, positions):
+            await self._withdraw(leader, own, {}, retries=retries, spares_unknown=True)
+
+    async def unstarted(self, leader: Partition, positions: Iterable[int]) -> RunSet:
+        """Return those of some positions that are known to await a first attempt in every group."""
+        found = RunSet()
+        for own in _nearby(leader, positions):
+            plan = await self._withdraw(
+                leader, own, {}, retries=False, dry_run=True, spares_unknown=True
+            )
+            waiting = [
+                plan.by_group.get((name, SettleReason.WITHDRAWN), RunSet())
+                for name in leader.groups
+            ] or [plan.everywhere]
+            for position in (one for run in own for one in range(*run)):
+                if all(position in runs for runs in waiting):
+                    found.add(position, position + 1)
+        return found
 
     async def withdraw_where(self, leader: Partition, request: m.WithdrawWhere) -> m.WithdrawnWhere:
         """Cancel or withdraw a page of the events in a range of due times."""
@@ -75,9 +104,9 @@ class Withdrawer:
         if request.after is None or not request.after[0]:
             return await self._cancel_pending(leader, request, wanted)
         # The pending events came first, so one that fires meanwhile is found here.
-        start = max(request.after[1], self._first_unsettled(leader))
+        start = max(request.after[1], id_history.first_unsettled(leader))
         end = min(request.after[2], leader.end_position)
-        size = max(1, min(request.limit, _PAGE_POSITIONS // (1 + len(leader.groups))))
+        size = max(1, min(request.limit, _page_size(leader)))
         stop, count = min(start + size, end), 0
         if start < stop:
             reader = leader.events.reader()
@@ -106,11 +135,6 @@ class Withdrawer:
         following = (True, 0, leader.end_position) if place is None else (False, *place)
         return m.WithdrawnWhere(NO_REQUEST, count, following, leader.now_ms, has_id)
 
-    def _first_unsettled(self, leader: Partition) -> int:
-        first = leader.history().state.trimmed_position
-        groups = leader.groups
-        return max(first, min((group.cursor.low for group in groups.values()), default=0))
-
     async def _withdraw(
         self,
         leader: Partition,
@@ -119,10 +143,14 @@ class Withdrawer:
         *,
         retries: bool,
         dry_run: bool = False,
+        spares_unknown: bool = False,
     ) -> Plan:
         """Withdraw fired events, after getting back those that only wait in consumers' buffers.
 
         `successors` has a further position for some groups: the event's retried dead letter.
+
+        Raises:
+            Overloaded: a consumer may hold one under a lost lease, and `spares_unknown` is not set.
         """
         async with leader.withdrawals.turn() as held:
             if not (positions := _not_withdrawn(leader, positions)):
@@ -134,7 +162,8 @@ class Withdrawer:
                 if holders.add(name, own, first_attempts=not retries) and not dry_run:
                     held.add(name)
             await holders.inquire(release=not dry_run)
-            plan = _checked(leader, self._plan(leader, positions, successors, retries))
+            plan = self._plan(leader, positions, successors, retries, spares_unknown=spares_unknown)
+            _checked(leader, plan)
             if dry_run:
                 for name, buffered in holders.unstarted(positions, first_attempts=not retries):
                     plan.add(name, SettleReason.WITHDRAWN, [buffered])
@@ -143,7 +172,13 @@ class Withdrawer:
             return plan
 
     def _plan(
-        self, leader: Partition, positions: RunSet, successors: Mapping[str, int], retries: bool
+        self,
+        leader: Partition,
+        positions: RunSet,
+        successors: Mapping[str, int],
+        retries: bool,
+        *,
+        spares_unknown: bool,
     ) -> Plan:
         topic, withdrawals, kafka = leader.id.topic, leader.withdrawals, self._kafka_groups(leader)
         policy = self._broker.retry_policy(topic)
@@ -152,15 +187,45 @@ class Withdrawer:
         def ack_timeout_ms(name: str) -> int:
             return own.get(name, policy).ack_timeout_ms
 
-        plan = withdrawals.plan(positions, ack_timeout_ms, kafka)
+        unknown = {
+            name
+            for name in leader.groups
+            if spares_unknown and withdrawals.unknown_for_ms(name, positions, ack_timeout_ms(name))
+        }
+        plan = withdrawals.plan(positions, ack_timeout_ms, kafka | unknown)
         for name in sorted(leader.groups.keys() - kafka) if retries else ():
-            withdrawals.stop_retries(plan, name, positions, ack_timeout_ms(name))
+            # No consumer holds a retry that is not due yet.
+            with suppress(Overloaded) if name in unknown else nullcontext():
+                withdrawals.stop_retries(plan, name, positions, ack_timeout_ms(name))
             if name in successors:
                 withdrawals.stop_successor(plan, name, successors[name], ack_timeout_ms(name))
         return plan
 
     def _kafka_groups(self, leader: Partition) -> set[str]:
         return {one.group for one in self._broker.groups(leader.id.topic) if one.mode == KAFKA_MODE}
+
+
+def _page_size(leader: Partition) -> int:
+    return max(1, _PAGE_POSITIONS // (1 + len(leader.groups)))
+
+
+def _nearby(leader: Partition, positions: Iterable[int]) -> Iterator[RunSet]:
+    """Split positions into sets that each lie within one page."""
+    size = _page_size(leader)
+    for _, page in groupby(sorted(positions), lambda position: position // size):
+        yield RunSet((position, position + 1) for position in page)
+
+
+def _outcome(leader: Partition, positions: RunSet, plan: Plan) -> Outcome:
+    """Return the outcome of a withdrawal of fired events that has been carried out."""
+    if not _not_withdrawn(leader, positions):
+        return "cancelled"
+    return "partly_cancelled" if plan.by_group or plan.earlier else "already_fired"
+
+
+def _combined(first: Outcome, second: Outcome) -> Outcome:
+    """Return the outcome of a cancel that has reached several events of one id."""
+    return second if first in {"not_found", second} else "partly_cancelled"
 
 
 def _not_withdrawn(leader: Partition, positions: RunSet) -> RunSet:

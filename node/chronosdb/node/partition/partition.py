@@ -32,7 +32,7 @@ from chronosdb.node.partition.trimming.trimmer import LogTrimmer
 from chronosdb.node.partition.upkeep import upkeep
 from chronosdb.node.partition.views.event_state import EventState, event_state
 from chronosdb.node.partition.views.state import PartitionState
-from chronosdb.node.partition.writing import proposals
+from chronosdb.node.partition.writing import links, proposals
 from chronosdb.node.partition.writing.acks import Acks, Replication, step_down, unless_corrupt
 from chronosdb.node.partition.writing.changes import (
     ChangeOutcome,
@@ -43,6 +43,7 @@ from chronosdb.node.partition.writing.committer import CommitOptions, Committer
 from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deadlines import check_wait
 from chronosdb.node.partition.writing.effects import RECEIPT_BYTES
+from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.produce import ProduceProposal, Sequenced
 from chronosdb.node.partition.writing.proposals import (
@@ -378,6 +379,7 @@ class Partition:
         reuse: Reuse = REPLACE,
         *,
         elsewhere: Sequence[Entry] = (),
+        fired: FiredEvents | None = None,
     ) -> None:
         """Store a batch, and call `outcome` once it is as durable as `acks` requires.
 
@@ -392,8 +394,10 @@ class Partition:
         nbytes = len(batch.blob)
         if token:  # It also logs its token, the offsets that it cancels, and receipts of events.
             check_wait(reuse.max_wait_ms, self.id.topic, self.dedup_window_ms)
-            has_receipts = reuse != REPLACE or self._state.receipts.has_deadlines
-            nbytes += 128 + (8 + RECEIPT_BYTES * has_receipts) * batch.count
+            receipts = int(reuse != REPLACE or self._state.receipts.has_deadlines)
+            if reuse.terms.until_started:
+                receipts += 3
+            nbytes += 128 + (8 + RECEIPT_BYTES * receipts) * batch.count
         for entry in elsewhere:
             nbytes += 512 + len(entry.verbs) + len(entry.batch)
         if nbytes > self._max_batch_bytes:
@@ -403,7 +407,9 @@ class Partition:
         try:
             wanted = self._acks if acks is None else Acks(acks)
             self._committer.submit(
-                ReplaceProposal(batch, on_outcome, wanted, token, reuse=reuse, elsewhere=elsewhere)
+                ReplaceProposal(
+                    batch, on_outcome, wanted, token, reuse=reuse, elsewhere=elsewhere, fired=fired
+                )
                 if token
                 else PublishProposal(batch, on_outcome, wanted)
             )
@@ -441,12 +447,20 @@ class Partition:
         return limit * 4 // 5 if self.id.topic.endswith(SUFFIX) else limit
 
     def commit(
-        self, transaction: Transaction, outcome: Callable[[CommitResult | ChronosError], None]
+        self,
+        transaction: Transaction,
+        fired: FiredEvents,
+        outcome: Callable[[CommitResult | ChronosError], None],
     ) -> None:
         """Commit a transaction, and call `outcome`. Raises Overloaded or NotLeader."""
         self._committer.submit(
             CommitProposal(
-                self._name, self.transaction_bytes, transaction, outcome, self.dedup_window_ms
+                self.log_name,
+                self.transaction_bytes,
+                transaction,
+                outcome,
+                self.dedup_window_ms,
+                fired=fired,
             )
         )
 
@@ -454,15 +468,19 @@ class Partition:
         self,
         source: bytes,
         entries: Sequence[Numbered],
+        fired: FiredEvents,
         outcome: Callable[[Serial | ChronosError], None],
     ) -> None:
         """Apply effects from another partition's outbox. Raises Overloaded or NotLeader."""
         self._committer.submit(
-            ReceiveProposal(self._name, self.transaction_bytes, source, entries, outcome)
+            ReceiveProposal(
+                self.log_name, self.transaction_bytes, source, entries, outcome, fired=fired
+            )
         )
 
     @property
-    def _name(self) -> LogName:
+    def log_name(self) -> LogName:
+        """The name by which effects are addressed to this partition."""
         return LogName(self.id.topic, self.id.topic_id, self.id.partition)
 
     def create_group(self, name: str, start: str | int, outcome: Outcome) -> None:
@@ -553,6 +571,10 @@ class Partition:
     async def offsets_of(self, ids: Sequence[bytes]) -> list[int | None]:
         """Return the offset of the event that holds each id, inside the dedup window."""
         return await self.read(self._state.dedup.find, ids) or [None] * len(ids)
+
+    async def earlier_offset(self, offset: int) -> int | None:
+        """Return the last event that had fired under an event's id before it; see `links`."""
+        return await self.read(links.earlier, self._state, offset)
 
     def is_id_reserved(self, offset: int) -> bool:
         """Tell whether an event is pending, or was published inside the dedup window."""

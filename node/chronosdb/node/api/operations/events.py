@@ -20,7 +20,7 @@ from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded
 from chronosdb.wire.limits import MAX_TIME_MS
-from chronosdb.wire.reuse import KEEP, REPLACE, Reuse
+from chronosdb.wire.reuse import REPLACE, Reuse
 from chronosdb.wire.single import SingleEvent, single_event
 
 
@@ -102,6 +102,41 @@ class EventOperations(BaseSession):
         """Store those events whose ids are not pending; see `replace` for the `token`."""
         fields = topic, partition, memoryview(batch), token, acks, partitions
         return await self._reuse(m.KeepPending(NO_REQUEST, *fields))
+
+    @operation(Action.PUBLISH, on_topic, m.ReplaceUnstarted, _also_change)
+    async def replace_unstarted(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        token: bytes,
+        *,
+        acks: int | None = None,
+        partitions: int = 0,
+        waited_ms: int | None = None,
+        max_wait_ms: int = 0,
+    ) -> m.Published:
+        """Like `debounce`, and withdraw the replaced events that have fired; see the message."""
+        fields = topic, partition, memoryview(batch), token, acks, partitions
+        return await self._reuse_unstarted(
+            m.ReplaceUnstarted(NO_REQUEST, *fields, waited_ms, max_wait_ms)
+        )
+
+    @operation(Action.PUBLISH, on_topic, m.KeepUnstarted)
+    async def keep_unstarted(
+        self,
+        topic: str,
+        partition: int,
+        batch: bytes | memoryview,
+        token: bytes,
+        *,
+        acks: int | None = None,
+        partitions: int = 0,
+        waited_ms: int | None = None,
+    ) -> m.Published:
+        """Like `keep_pending`, and keep the fired events that no group has started."""
+        fields = topic, partition, memoryview(batch), token, acks, partitions
+        return await self._reuse_unstarted(m.KeepUnstarted(NO_REQUEST, *fields, waited_ms))
 
     @operation(Action.READ, on_topic, m.Get)
     async def get(
@@ -230,11 +265,22 @@ class EventOperations(BaseSession):
         checked = self._admit_batch(request.batch)
         return events.PublishResult.of(await self._router.call(request), checked.count)
 
+    async def _reuse_unstarted(self, request: m.ReplaceUnstarted | m.KeepUnstarted) -> m.Published:
+        sent: m.Replace = request
+        if request.waited_ms is not None and self._backend.metadata.view.feature_level < sent.level:
+            # During an upgrade, a call that has waited is judged as of now.
+            timely = Reuse.of(request)._replace(called_ms=0)
+            target = request.topic, request.partition, request.batch, request.token
+            sent = timely.request(NO_REQUEST, *target, request.acks, request.partitions)
+        self._require(type(sent))
+        self._admit_batch(sent.batch)
+        return await self._router.call(sent)
+
     def _submit_reuse(self, request: m.Replace, done: Done[m.Published]) -> Work | None:
         self._require(type(request))
         reuse = Reuse.of(request)
         target = request.topic, request.partition, request.partitions
-        if reuse == KEEP or not self._backend.transactions.may_be_displaced(request.topic):
+        if reuse.keeps or not self._backend.transactions.may_be_displaced(request.topic):
             return self._submit(
                 target, request.batch, request.acks, request.token, done, reuse=reuse
             )
@@ -269,6 +315,8 @@ class EventOperations(BaseSession):
             if not self._broker.unopened(*target[:2]):
                 raise
             return partial(self._open_and_submit, target, batch, acks, token, done, reuse=reuse)
+        if token:
+            self._backend.transactions.gatherings.make_way(leader, blob)
         leader.publish(batch, partial(_report, done), acks, token, reuse)
         return None
 

@@ -13,7 +13,7 @@ from chronosdb.node.partition.writing.transactions import Inputs
 from chronosdb.wire import messages as m
 from chronosdb.wire.effects import CHANGES, REPLACEMENTS, Verb
 from chronosdb.wire.errors import InvalidArgument
-from chronosdb.wire.reuse import TransactAtLevel4, needs_level_4
+from chronosdb.wire.reuse import transact_kind
 
 _VERBS: Final = {
     Action.PUBLISH: frozenset(Verb) - CHANGES,
@@ -85,8 +85,7 @@ class TransactionOperations(BaseSession):
 
     def _admit(self, effects: list[m.TopicEffects]) -> None:
         self._require(m.Transact)
-        if any(max(one.verbs) > Verb.DEBOUNCE for one in effects):
-            raise InvalidArgument("an effect has an unknown verb; 0 to 5 are allowed")
-        if needs_level_4(effects):
-            self._require(TransactAtLevel4)
+        if any(max(one.verbs) > max(Verb) for one in effects):
+            raise InvalidArgument(f"an effect has an unknown verb; 0 to {max(Verb)} are allowed")
+        self._require(transact_kind(effects))
         self.policy.charge(sum(len(one.verbs) for one in effects))

@@ -10,6 +10,10 @@ from typing import Final
 from chronosdb.wire.arguments import MODES
 from chronosdb.wire.messages.events import STATES
 
+_UNTIL: Final = (
+    "Whether `replace` or `if_pending` applies to an earlier event until it is due, which is the"
+    " default, or until a handler has started it."
+)
 #: The values of the text fields of responses.
 CHOICES: Final[dict[str, tuple[str, ...]]] = {
     "state": STATES,
@@ -57,6 +61,8 @@ _EVENTS: Final = {
     " stores nothing.",
     "retry": "Whether the node waits up to 10 s for a partition that is full or has no leader.",
     "if_pending": "Store nothing while the id is pending, and otherwise a new event.",
+    "NewEvent.until": _UNTIL,
+    "PublishOptions.until": _UNTIL,
     "max_wait": "With `replace`, the time within which the event or a replacement of it is due.",
     "replace": "Whether to replace pending events that have the same ids.",
     "results": "One result per event.",

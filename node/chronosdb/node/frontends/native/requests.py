@@ -216,7 +216,10 @@ class Requests:
             if isinstance(message, (m.ListTopics, m.DescribeTopic)):
                 await trio.lowlevel.checkpoint()  # One read can bring thousands of these.
         elif isinstance(message, (m.Commit, m.Transact)):
-            work = self._transaction(message)
+            work = self._write(message, sum(len(one.batch) for one in message.effects))
+        elif isinstance(message, m.Replace):
+            work = self._write(message, len(message.batch))
+            self._follow(message.topic)
         elif isinstance(message, m.Subscribe):
             done = partial(self._respond, number, m.Done)
             work = await self.session.submit_subscribe(message, client=self._client_name, done=done)
@@ -231,8 +234,8 @@ class Requests:
             work = partial(self._call, message)
         return work
 
-    def _transaction(self, message: m.Commit | m.Transact) -> Work:
-        size = sum(len(one.batch) for one in message.effects)
+    def _write(self, message: m.Request[Any], size: int) -> Work:
+        """Return the work of a request that holds `size` bytes of events until it is answered."""
         self.inflight_bytes += size
         self._input.used += size
 

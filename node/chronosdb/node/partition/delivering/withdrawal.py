@@ -200,15 +200,19 @@ class Withdrawals:
         self._dispatcher.sender.held.clear()
         self._dispatcher.wake()
 
-    def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
+    def unknown_for_ms(self, name: str, positions: RunSet, ack_timeout_ms: int) -> int:
+        """Return for how long a group's consumers may still hold some positions under lost leases."""
         group = self._dispatcher.opened(name)
         if name not in self._lost or (group is not None and group.grace.is_complete):
-            return
+            return 0
         unknown, since_ms = self._lost[name]
         left_ms = since_ms + ack_timeout_ms - self._clock.monotonic_ms()
         if left_ms <= 0 and group is not None and group.queue.withheld:
             left_ms = 1  # The grace period is longer than the ack timeout.
-        if left_ms > 0 and _common(unknown, fresh):
+        return left_ms if left_ms > 0 and _common(unknown, positions) else 0
+
+    def _check_leases(self, name: str, fresh: RunSet, ack_timeout_ms: int) -> None:
+        if left_ms := self.unknown_for_ms(name, fresh, ack_timeout_ms):
             raise Overloaded(
                 f"a consumer of group {name!r} may have received the event before a restart,"
                 f" failover or reset; try again in {math.ceil(left_ms / 1000)} s"

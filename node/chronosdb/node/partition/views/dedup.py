@@ -133,6 +133,10 @@ class DedupIndex(View):
         """Tell whether the event at `offset` is pending, or was published inside the window."""
         return offset >= self.floor or offset in self._pending()
 
+    def is_known(self, offset: int) -> bool:
+        """Tell whether the event at `offset` is reserved, or has ended inside the window."""
+        return self._inside(offset) is not None
+
     def restore(self, offsets: Mapping[bytes, int]) -> None:
         """Add the ids of carried events that have ended, except those that were reused since."""
         newest = self._newest(list(offsets))

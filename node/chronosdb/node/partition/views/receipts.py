@@ -10,6 +10,8 @@ from chronosdb.wal import KeyValue
 
 #: The start of the tokens whose results are deadlines of `max_wait`.
 DEADLINE_PREFIX: Final = b"deadline "
+#: The start of the tokens that link an event to an earlier one with its id.
+LINK_PREFIX: Final = b"earlier event "
 
 
 class Receipts(View):
@@ -26,19 +28,23 @@ class Receipts(View):
         self._writing: dict[bytes, int] = {}
         #: False only if there is no receipt, in memory or in the store.
         self.is_used = False
-        #: The same for deadlines, staged ones included. It saves other replacements a read each.
+        #: The same for deadlines and links, staged ones included. It saves other replacements a read each.
         self.has_deadlines = False
+        self.has_links = False
 
     def load(self, _lsn: int, /) -> None:
         self.is_used = self._store.last() is not None
-        self.has_deadlines = (
-            self.is_used and self._store.namespaced(DEADLINE_PREFIX).last() is not None
-        )
+        self.has_deadlines = self._has_saved(DEADLINE_PREFIX)
+        self.has_links = self._has_saved(LINK_PREFIX)
+
+    def _has_saved(self, prefix: bytes) -> bool:
+        return self.is_used and self._store.namespaced(prefix).last() is not None
 
     def add(self, token: bytes, result: int) -> None:
         self._fresh[token] = result
         self.is_used = True
         self.has_deadlines |= token.startswith(DEADLINE_PREFIX)
+        self.has_links |= token.startswith(LINK_PREFIX)
 
     def get(self, token: bytes) -> int | None:
         """Return the result of the request with this token, or None if it has no receipt."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import Final, TypeAlias
 
 import numpy as np
@@ -10,24 +10,28 @@ import numpy as np
 from chronosdb.node.partition.stored import records, relay_records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.erased import flagged
+from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
-from chronosdb.node.partition.writing import cancel_receipts, deadlines
+from chronosdb.node.partition.writing import cancel_receipts, deadlines, links
 from chronosdb.node.partition.writing.changes import check_reschedule
+from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.staging import Existing, Staging
+from chronosdb.raft import FeatureLevel
 from chronosdb.wal import Draft
-from chronosdb.wire import EventBatch
 from chronosdb.wire.batch import NOW
-from chronosdb.wire.effects import CHANGES, Effects, Verb
+from chronosdb.wire.effects import CHANGES, Effects, Terms, Verb
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, ids_taken
 from chronosdb.wire.event import check_expiry
 from chronosdb.wire.limits import MAX_TIME_MS
+from chronosdb.wire.reuse import LATE_CALL_MS
 from chronosdb.wire.routing import is_named_by
 
 #: Bytes of fixed columns per event (see `chronosdb.wire.batch`).
 _ROW_BYTES: Final = 20
 #: The most bytes of the receipt that one event can have.
 RECEIPT_BYTES: Final = 40
+_NO_TERMS: Final = Terms()
 
 
 #: Results of disk reads, by the effect's index and the existing event's offset. A proposal keeps
@@ -46,15 +50,21 @@ class EffectPlan:
     """The combined result of applying effects in order. Nothing changes until `stage` is called."""
 
     def __init__(
-        self, staging: Staging, effects: Effects, reads: Reads, max_wait_ms: int = 0
+        self,
+        staging: Staging,
+        effects: Effects,
+        reads: Reads,
+        terms: Terms = _NO_TERMS,
+        fired: FiredEvents | None = None,
     ) -> None:
-        """Evaluate the effects. `max_wait_ms` is that of the replacements which have none.
+        """Evaluate the effects. `terms` are those of the effects that have none of their own.
 
         Raises:
             ReadNeeded: existing events must first be read.
         """
-        effects, self._waits_ms = effects.unpacked()
-        self._max_wait_ms = max_wait_ms
+        effects, self._terms = effects.unpacked()
+        self._default_terms = terms
+        self._fired = fired or FiredEvents()
         self._staging = staging
         self._verbs, self._batch = effects
         self._reads = reads
@@ -69,7 +79,12 @@ class EffectPlan:
         self._moved: dict[int, int] = {}
         #: The deadlines of the new events, by offset.
         self._deadlines: dict[int, int] = {}
-        #: The offset of the pending event that each KEEP has found, by index.
+        #: The links of the new events, by offset.
+        self._links: dict[int, int] = {}
+        #: See `FiredEvents`. Each id and key has the offset of its last replacement.
+        self._overtaken: set[int] = set()
+        self._superseding: dict[tuple[bytes, bytes | None], int] = {}
+        #: The offset of the event that each KEEP has found, by index.
         self.kept: dict[int, int] = {}
         #: The effects that cannot be applied, by index. The plan leaves them out.
         self.rejected: dict[int, ChronosError] = {}
@@ -89,14 +104,16 @@ class EffectPlan:
     def added_pending(self) -> int:
         """The change in the number of pending events."""
         now_ms = self._staging.now_ms
-        return sum(self._due_ms[i] > now_ms for i in self._new) - len(self._cancelled)
+        added = sum(self._due_ms[i] > now_ms for i in self._new)
+        return added - sum(not self._is_about_to_fire(offset) for offset in self._cancelled)
 
     @property
     def nbytes(self) -> int:
         """The size of the bodies that `stage` returns, without the receipts of repeated cancels."""
         ends, batch = self._batch.body_ends, self._batch
         events = sum(_ROW_BYTES + batch.id_len[i] + ends[i + 1] - ends[i] for i in self._new)
-        events += RECEIPT_BYTES * len(self._deadlines)
+        events += RECEIPT_BYTES * (len(self._deadlines) + len(self._links))
+        events += 2 * RECEIPT_BYTES * len(self._superseding)
         return events + 16 * len(self._moved) + 8 * len(self._cancelled)
 
     def check(self) -> None:
@@ -120,6 +137,11 @@ class EffectPlan:
             parts.append(records.publish(batch, now_ms, epoch))
             for offset, deadline_ms in self._deadlines.items():
                 parts.append(deadlines.note(staging, offset, deadline_ms))
+            parts += links.note_all(staging, self._links)
+            for name, offset in self._superseding.items():
+                parts.append(staging.add_receipt(links.superseded_token(*name), offset))
+        self._fired.overtaken = self._overtaken
+        self._fired.superseding = self._superseding
         if self._moved:
             for offset, due_ms in self._moved.items():
                 staging.move(offset, due_ms)
@@ -142,22 +164,38 @@ class EffectPlan:
         is_pending = offset is not None and self._is_pending(offset)
         if offset is not None and is_pending and not self._may_change(i, offset):
             return
-        if offset is not None and is_pending and verb == Verb.KEEP:
-            self.kept[i] = offset
-            return
         if verb not in CHANGES:
-            self._add_event(i, offset if is_pending else None)
-        if offset is None or not is_pending:
+            self._succeed(i, offset, is_pending=is_pending)
+        elif offset is None or not is_pending:
             self._note_repeat(i, offset)
-            return
-        if verb == Verb.RESCHEDULE:
+        elif verb == Verb.RESCHEDULE:
             staging.limits.check_due(due_ms, staging.now_ms)
             check_reschedule(self._existing(i, offset).expires_ms, due_ms)
             self._moved[offset] = due_ms
         else:
             self._cancelled.add(offset)
 
-    def _add_event(self, i: int, replaced: int | None) -> None:
+    def _succeed(self, i: int, newest: int | None, *, is_pending: bool) -> None:
+        """Add the event of effect `i` after its id's `newest` one, unless an earlier one is kept."""
+        if newest is None:
+            self._add_event(i, None, None)
+            return
+        verb = self._verbs[i]
+        if verb == Verb.KEEP:
+            kept = newest if is_pending else self._fired_to_keep(i, newest)
+            if kept is not None:
+                self.kept[i] = kept
+                return
+        is_overtaken = verb == Verb.REPLACE and not is_pending and self._was_pending(i, newest)
+        is_replaced = is_pending or (is_overtaken and self._is_about_to_fire(newest))
+        link = self._last_fired(newest, is_replaced=is_replaced)
+        self._add_event(i, newest if is_replaced else None, link)
+        if is_replaced:
+            self._cancelled.add(newest)
+        elif is_overtaken:
+            self._overtaken.add(newest)
+
+    def _add_event(self, i: int, replaced: int | None, link: int | None) -> None:
         """Add the event of effect `i`, in the place of the pending one at offset `replaced`."""
         now_ms = self._staging.now_ms
         self._staging.limits.check_due(self._due_ms[i], now_ms)
@@ -165,12 +203,76 @@ class EffectPlan:
             check_expiry(expires_ms, self._due_ms[i])
         offset = self._new_ids[self._ids[i]] = self._first_offset + len(self._new)
         self._new.append(i)
+        terms = self._terms_of(i)
+        if link is not None:
+            self._links[offset] = link
+            if terms.until_started and self._verbs[i] == Verb.REPLACE:
+                self._superseding[self._ids[i], self._batch.key(i)] = offset
         deadline_ms = None if replaced is None else self._deadline(replaced)
-        if wait_ms := self._waits_ms.get(i, self._max_wait_ms):
-            deadline_ms = min(now_ms + wait_ms, deadline_ms or MAX_TIME_MS)
+        if terms.max_wait_ms:
+            deadline_ms = min(now_ms + terms.max_wait_ms, deadline_ms or MAX_TIME_MS)
         if deadline_ms is not None:
             self._deadlines[offset] = deadline_ms
             self._due_ms[i] = min(self._due_ms[i], deadline_ms)
+
+    def _terms_of(self, i: int) -> Terms:
+        return self._terms.get(i, self._default_terms)
+
+    def _last_fired(self, newest: int, *, is_replaced: bool) -> int | None:
+        """Return the link of the event that follows an id's `newest` one."""
+        if is_replaced or newest in self._cancelled:
+            if newest >= self._first_offset:
+                return self._links.get(newest)
+            return links.earlier(self._staging.state, newest, self._staging.receipt)
+        if newest >= self._first_offset:
+            return newest if self._staging.feature_level() >= FeatureLevel.V5 else None
+        return links.last_fired(self._staging, newest)
+
+    def _fired_to_keep(self, i: int, newest: int) -> int | None:
+        """Return the fired event whose handler will also do the work of KEEP `i`, if there is one."""
+        offset: int | None = newest
+        if self._terms_of(i).until_started:
+            offset = self._last_fired(newest, is_replaced=False)
+        if offset is None or offset in self._overtaken or not self._was_pending(i, offset):
+            return None
+        if offset < self._superseding.get((self._ids[i], self._batch.key(i)), 0):
+            return None
+        expires_ms = self._existing(i, offset).expires_ms
+        if expires_ms is not None and expires_ms <= self._staging.now_ms:
+            return None
+        is_unstarted = self._is_about_to_fire(offset) or self._fired.was_unstarted(offset)
+        return offset if is_unstarted else None
+
+    def _was_pending(self, i: int, offset: int) -> bool:
+        """Tell whether a fired event has the key of effect `i`, and was due after its call."""
+        if not self._looks_back(i, offset):
+            return False
+        if offset < self._first_offset:
+            self._read([(i, offset)])
+        existing = self._existing(i, offset)
+        if offset >= self._first_offset:
+            due_ms = self._due_ms[self._new[offset - self._first_offset]]
+        else:
+            due_ms = self._staging.state.timers.due_of(offset) or existing.delayed_to_ms
+        return existing.key == self._batch.key(i) and due_ms > self._terms_of(i).called_ms
+
+    def _looks_back(self, i: int, offset: int) -> bool:
+        """Tell whether an event has fired, and may still count as pending for effect `i`."""
+        called_ms, staging = self._terms_of(i).called_ms, self._staging
+        if not called_ms or offset in self._cancelled:
+            return False
+        if offset >= self._first_offset:
+            row = self._new[offset - self._first_offset]
+            # One that had no delay is stored later than it was called, but was never pending.
+            return self._terms_of(i).until_started or self._batch.due[row] != NOW
+        has_fired = staging.event_state(offset) is EventState.FIRED
+        is_late = staging.now_ms - called_ms >= LATE_CALL_MS
+        return is_late and has_fired and staging.state.may_show(offset)
+
+    def _is_about_to_fire(self, offset: int) -> bool:
+        if offset >= self._first_offset:
+            return self._due_ms[self._new[offset - self._first_offset]] <= self._staging.now_ms
+        return self._staging.is_about_to_fire(offset)
 
     def _deadline(self, offset: int) -> int | None:
         """Return a pending event's deadline, unless it was rescheduled and has outlived that."""
@@ -223,13 +325,17 @@ class EffectPlan:
 
     def _existing(self, i: int, offset: int) -> Existing:
         if offset >= self._first_offset:
-            return self._compare(i, self._batch, self._new[offset - self._first_offset])
+            return Existing.of(self._batch, i, self._batch, self._new[offset - self._first_offset])
         if (stored := self._staging.in_memory(offset)) is not None:
-            return self._compare(i, stored.batch, offset - stored.start)
+            return self._compare(i, stored, offset - stored.start)
         return self._reads[i, offset]
 
-    def _compare(self, i: int, batch: EventBatch, row: int) -> Existing:
-        return Existing.of(self._batch, i, batch, row)
+    def _compare(self, i: int, stored: Stored | Page, row: int) -> Existing:
+        existing = Existing.of(self._batch, i, stored.batch, row)
+        due_ms = stored.batch.due[row]
+        # An event without a delay has the time of its storage as its due time.
+        had_delay = due_ms != self._staging.state.times.to_clock(stored.published_at(row))
+        return existing._replace(delayed_to_ms=due_ms) if had_delay else existing
 
     def _needs_content(self, i: int, offset: int) -> bool:
         """Tell whether a change depends on the key or the expiry of the event that has its id."""
@@ -238,16 +344,26 @@ class EffectPlan:
 
     def _read_existing(self, known: list[int | None]) -> None:
         """Raise one ReadNeeded for all the existing events that are needed and not in memory."""
-        cold = [
+        self._read(
             (i, offset)
             for i, offset in enumerate(known)
             if offset is not None
-            and (self._verbs[i] == Verb.PUBLISH or self._needs_content(i, offset))
-            and (i, offset) not in self._reads
-            and self._staging.in_memory(offset) is None
+            and (
+                self._verbs[i] == Verb.PUBLISH
+                or self._needs_content(i, offset)
+                or self._looks_back(i, offset)
+            )
+        )
+
+    def _read(self, wanted: Iterable[tuple[int, int]]) -> None:
+        """Raise ReadNeeded unless each effect can be compared with the event at its offset."""
+        cold = [
+            (i, offset)
+            for i, offset in wanted
+            if (i, offset) not in self._reads and self._staging.in_memory(offset) is None
         ]
 
-        def compare(i: int, offset: int, stored: EventBatch, row: int) -> None:
-            self._reads[i, offset] = self._compare(i, stored, row)
+        def compare(i: int, offset: int, page: Page, row: int) -> None:
+            self._reads[i, offset] = self._compare(i, page, row)
 
         self._staging.read_first(cold, compare)

@@ -127,8 +127,7 @@ class ProduceProposal(PublishProposal):
 
     def _stage(self, staging: Staging) -> list[Draft]:
         if not any(self._effects.verbs):  # Only publishes.
-            draft = super().decide(staging)
-            return [] if draft is None else [draft]
+            return self._stage_events(staging)
         plan = EffectPlan(staging, self._effects, self._reads)
         plan.check()
         self._placement = Placement(staging.next_offset, ())

@@ -14,10 +14,12 @@ from msgspec.structs import replace
 
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import FEW
+from chronosdb.node.partition.stored.page import Page
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.views.groups import GroupState
+from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.staging import Existing, Staging
 from chronosdb.sched import RetryRows, RunSet
@@ -108,7 +110,12 @@ class PublishProposal:
         return records.publish(batch, staging.now_ms, staging.epoch)
 
     def decide(self, staging: Staging) -> Draft | None:
-        """Build the PUBLISH record, or return None if all events are duplicates.
+        """Build the record, or return None if all events are duplicates; see `_stage_events`."""
+        parts = self._stage_events(staging)
+        return records.atomic(parts) if len(parts) > 1 else next(iter(parts), None)
+
+    def _stage_events(self, staging: Staging) -> list[Draft]:
+        """Stage the new events, and return their PUBLISH record followed by any links.
 
         Raises:
             Conflict: an id belongs to an event with different content.
@@ -118,20 +125,26 @@ class PublishProposal:
         batch, ids, start = self._batch, self._batch.ids(), staging.next_offset
         known = staging.find(ids)
         offsets = dict(zip(ids, range(start, start + len(ids)), strict=True))
+        targets: dict[int, int] = {}
         if known is None and len(offsets) == len(ids):
             self._placement = Placement(start)
         else:
+            holders = dict(zip(ids, known or (), strict=False))
             batch, ids = self._without_duplicates(staging, ids, known or [None] * len(ids))
             if not ids:
                 self._note_states(staging)
-                return None
+                return []
             offsets = dict(zip(ids, range(start, start + len(ids)), strict=True))
+            targets = links.of_successors(staging, {offsets[i]: holders.get(i) for i in ids})
         if NOW in (batch.due if batch.count <= FEW else np.frombuffer(batch.due, np.int64)):
             batch = _stamped(batch, staging.now_ms)
             batch.check_expiries()
         staging.add(Stored(batch, start, staging.now_ms), offsets)
         self._note_states(staging)
-        return records.publish(batch, staging.now_ms, staging.epoch)
+        return [
+            records.publish(batch, staging.now_ms, staging.epoch),
+            *links.note_all(staging, targets),
+        ]
 
     def _note_states(self, staging: Staging) -> None:
         assert self._placement is not None
@@ -206,8 +219,8 @@ class PublishProposal:
             elif (i, offset) not in self._read:
                 cold.append((i, offset))
 
-        def compare(i: int, offset: int, stored: EventBatch, row: int) -> None:
-            self._existing[i, offset] = Existing.of(self._batch, i, stored, row)
+        def compare(i: int, offset: int, page: Page, row: int) -> None:
+            self._existing[i, offset] = Existing.of(self._batch, i, page.batch, row)
             self._read.add((i, offset))
 
         staging.read_first(cold, compare)

@@ -12,12 +12,13 @@ from chronosdb.node.partition.stored.relay_records import Entry
 from chronosdb.node.partition.views.event_state import EventState
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.effects import EffectPlan, Reads, enqueue
+from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.proposals import Placement, PublishOutcome, PublishProposal
 from chronosdb.node.partition.writing.staging import Staging
 from chronosdb.wal import Draft
 from chronosdb.wire import EventBatch
-from chronosdb.wire.effects import Effects, Verb
-from chronosdb.wire.reuse import KEEP, Reuse
+from chronosdb.wire.effects import Effects
+from chronosdb.wire.reuse import Reuse
 from chronosdb.wire.single import SingleEvent
 
 
@@ -37,34 +38,38 @@ class ReplaceProposal(PublishProposal):
         *,
         reuse: Reuse,
         elsewhere: Sequence[Entry] = (),
+        fired: FiredEvents | None = None,
     ) -> None:
         super().__init__(batch, outcome, acks)
         self._token = token
         self._reuse = reuse
         #: Cancels of the events that a Kafka producer placed in other partitions.
         self._elsewhere = elsewhere
+        self._fired = fired or FiredEvents()
         self._reads: Reads = {}
 
     @override
     def decide(self, staging: Staging) -> Draft | None:
         if (first_offset := staging.receipt(self._token)) is not None:
-            self._placement = self._placed(first_offset, self._kept_before(staging))
+            self._fired.is_repeat = True
+            self._placement = self._placed(staging, first_offset, self._kept_before(staging))
             return None
-        verbs = bytes([Verb.KEEP if self._reuse == KEEP else Verb.REPLACE]) * self._batch.count
-        plan = EffectPlan(
-            staging, Effects(verbs, self._batch), self._reads, self._reuse.max_wait_ms
-        )
+        effects = Effects(bytes([self._reuse.verb]) * self._batch.count, self._batch)
+        plan = EffectPlan(staging, effects, self._reads, self._reuse.terms, self._fired)
         plan.check()
-        self._placement = self._placed(staging.next_offset, plan.kept)
+        first_offset = staging.next_offset
         if len(plan.kept) == self._batch.count:
+            self._placement = self._placed(staging, first_offset, plan.kept)
             return None
         relayed = enqueue(staging, self._elsewhere)
         staging.has_effects |= bool(relayed)
-        receipt = staging.add_receipt(self._token, staging.next_offset)
+        receipt = staging.add_receipt(self._token, first_offset)
         kept = [staging.add_receipt(self._row_token(i), offset) for i, offset in plan.kept.items()]
-        return records.atomic([*plan.stage(), *relayed, *kept, receipt])
+        parts = plan.stage()
+        self._placement = self._placed(staging, first_offset, plan.kept)
+        return records.atomic([*parts, *relayed, *kept, receipt])
 
-    def _placed(self, first_offset: int, kept: Mapping[int, int]) -> Placement:
+    def _placed(self, staging: Staging, first_offset: int, kept: Mapping[int, int]) -> Placement:
         """Return the result, given the first new offset and the kept events' offsets by index."""
         if not kept:
             return Placement(first_offset)
@@ -72,11 +77,14 @@ class ReplaceProposal(PublishProposal):
         rows = range(self._batch.count)
         offsets = [kept[i] if i in kept else next(new) for i in rows]
         duplicates = [i in kept for i in rows]
-        return Placement(offsets[0], offsets, duplicates, [EventState.PENDING] * len(kept))
+        states = [EventState.PENDING] * len(kept)
+        if self._reuse.called_ms:
+            states = list(map(staging.event_state, kept.values()))
+        return Placement(offsets[0], offsets, duplicates, states)
 
     def _kept_before(self, staging: Staging) -> dict[int, int]:
         """Return the offsets of the events that the first attempt has kept, by index."""
-        rows = range(self._batch.count if self._reuse == KEEP else 0)
+        rows = range(self._batch.count if self._reuse.keeps else 0)
         found = ((i, staging.receipt(self._row_token(i))) for i in rows)
         return {i: offset for i, offset in found if offset is not None}
 

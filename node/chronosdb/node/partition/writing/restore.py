@@ -11,6 +11,7 @@ from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.due import Due
 from chronosdb.node.partition.stored.reader import Stored
 from chronosdb.node.partition.views.event_state import EventState
+from chronosdb.node.partition.writing import links
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.cancel_receipts import LookUp
 from chronosdb.node.partition.writing.staging import Staging
@@ -69,10 +70,13 @@ class RestoreProposal:
             return None
         batch, start = self._batch.select(rows), staging.next_offset
         offsets = {ids[row]: offset for offset, row in enumerate(rows, start)}
+        originals = {offset: self._originals[row] for offset, row in enumerate(rows, start)}
+        targets = links.of_successors(staging, originals)
         latest = self._latest.select(rows)
         staging.add(Stored(batch, start, staging.now_ms), offsets, moved=latest)
         parts = [records.publish(batch, staging.now_ms, staging.epoch)]
         parts += _stage_moves(staging, batch, latest, start)
+        parts += links.note_all(staging, targets)
         if earlier is None:
             parts.append(staging.add_receipt(self._token, len(rows)))
         return records.atomic(parts) if len(parts) > 1 else parts[0]

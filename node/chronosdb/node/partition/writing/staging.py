@@ -42,6 +42,8 @@ class Existing(NamedTuple):
     #: Those of the stored event.
     expires_ms: int | None
     key: bytes | None
+    #: Its due time as published, or 0 if it had no delay. Only `EffectPlan` sets this.
+    delayed_to_ms: int = 0
 
     @classmethod
     def of(cls, published: EventBatch, i: int, stored: EventBatch, row: int) -> Existing:
@@ -148,16 +150,16 @@ class Staging(Struct):
         return name not in self.groups and self.state.groups.get(name) is group
 
     def read_first(
-        self, cold: Sequence[tuple[int, int]], found: Callable[[int, int, EventBatch, int], None]
+        self, cold: Sequence[tuple[int, int]], found: Callable[[int, int, Page, int], None]
     ) -> None:
         """Raise ReadNeeded unless `cold`, a list of (index, offset) pairs, is empty.
 
-        The read calls `found(index, offset, batch, row)` with the stored event of each pair.
+        The read calls `found(index, offset, page, row)` with the stored event of each pair.
         """
 
         def visit(first: int, page: Page) -> None:
             for row, (i, offset) in enumerate(cold[first : first + page.batch.count]):
-                found(i, offset, page.batch, row)
+                found(i, offset, page, row)
 
         if cold:
             offsets = np.array([offset for _, offset in cold], np.int64)
@@ -176,6 +178,11 @@ class Staging(Struct):
             fires_now = stored.batch.due[offset - stored.start] <= self.now_ms
             return EventState.FIRED if fires_now else EventState.PENDING
         return event_state(self.state.timers, offset)
+
+    def is_about_to_fire(self, offset: int) -> bool:
+        """Tell whether this write group both stores and fires an event, which no consumer has seen."""
+        is_new = offset not in self.withdrawn and self._published_with(offset) is not None
+        return is_new and self.event_state(offset) is EventState.FIRED
 
     def _published_with(self, offset: int) -> Stored | None:
         """Return the staged batch that holds `offset`, by binary search."""
@@ -197,7 +204,11 @@ class Staging(Struct):
         return self.moved.get(offset, self.state.timers.moved.get(offset))
 
     def cancel(self, offsets: Sequence[int]) -> None:
-        """Stage the cancellation of pending events."""
+        """Stage the cancellation of events that are pending, or about to fire."""
+        if self.due and (unfired := list(filter(self.is_about_to_fire, offsets))):
+            others = (due.where(~np.isin(due.offsets, unfired)) for due in self.due)
+            self.due = [due for due in others if due.size]
+            self.waiting += len(unfired)
         self.withdrawn.update(dict.fromkeys(offsets, EventState.CANCELLED))
         self.waiting -= len(offsets)
 

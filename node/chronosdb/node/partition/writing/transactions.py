@@ -25,6 +25,7 @@ from chronosdb.node.partition.stored.relay_records import (
 from chronosdb.node.partition.writing.acks import Acks
 from chronosdb.node.partition.writing.effects import EffectPlan, Reads, enqueue
 from chronosdb.node.partition.writing.failed_effects import dead_letters
+from chronosdb.node.partition.writing.fired_events import FiredEvents
 from chronosdb.node.partition.writing.offsets import stage_offset
 from chronosdb.node.partition.writing.produce import ProducedBatch
 from chronosdb.node.partition.writing.staging import Staging
@@ -79,8 +80,13 @@ class _EffectsProposal(Generic[T]):
     acks = Acks.QUORUM
 
     def __init__(
-        self, here: LogName, record_bytes: int, outcome: Callable[[T | ChronosError], None]
+        self,
+        here: LogName,
+        record_bytes: int,
+        outcome: Callable[[T | ChronosError], None],
+        fired: FiredEvents,
     ) -> None:
+        self._fired = fired
         self._here = here
         self._record_bytes = record_bytes
         self._outcome = outcome
@@ -96,7 +102,7 @@ class _EffectsProposal(Generic[T]):
         self, staging: Staging, effects: Effects, reads: Reads, origin: object
     ) -> tuple[EffectPlan, list[Entry]]:
         """Plan the effects, and return the plan with the dead letters of those that fail."""
-        plan = EffectPlan(staging, effects, reads)
+        plan = EffectPlan(staging, effects, reads, fired=self._fired)
         if staging.limits.max_pending and plan.added_pending > 0:
             # One free place admits them all. Otherwise a large transaction might never fit.
             staging.limits.check_pending(staging.pending, 1)
@@ -134,8 +140,10 @@ class CommitProposal(_EffectsProposal[CommitResult]):
         transaction: Transaction,
         outcome: Callable[[CommitResult | ChronosError], None],
         window_ms: int,
+        *,
+        fired: FiredEvents,
     ) -> None:
-        super().__init__(here, record_bytes, outcome)
+        super().__init__(here, record_bytes, outcome, fired)
         #: The dedup window, for which receipts are kept.
         self._window_ms = window_ms
         self._transaction = transaction
@@ -155,6 +163,7 @@ class CommitProposal(_EffectsProposal[CommitResult]):
     def decide(self, staging: Staging) -> Draft | None:
         token, inputs = self._transaction.token, self._transaction.inputs
         if (receipt := staging.receipt(token)) is not None:
+            self._fired.is_repeat = True
             self._result = (
                 _lease_lost(self._window_ms)
                 if receipt == _FENCED
@@ -199,8 +208,10 @@ class ReceiveProposal(_EffectsProposal[Serial]):
         source: bytes,
         entries: Sequence[Numbered],
         outcome: Callable[[Serial | ChronosError], None],
+        *,
+        fired: FiredEvents,
     ) -> None:
-        super().__init__(here, record_bytes, outcome)
+        super().__init__(here, record_bytes, outcome, fired)
         self._source = source
         self._entries = entries
         #: By the last serial applied before, because the indices of the effects depend on it.
@@ -211,6 +222,7 @@ class ReceiveProposal(_EffectsProposal[Serial]):
         source = self._source
         last = staging.received.get(source) or staging.state.outbox.received.get(source, NO_SERIAL)
         new = leading((one for one in self._entries if one[0] > last), self._record_bytes)
+        self._fired.is_repeat = any(serial <= last for serial, _ in self._entries)
         if not new:
             self._result = last
             return None

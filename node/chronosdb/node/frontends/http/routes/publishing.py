@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from hashlib import blake2b
-from typing import Annotated, Final, Literal, NamedTuple, TypeAlias
+from typing import Annotated, Any, Final, Literal, NamedTuple, TypeAlias
 
 import trio
 from msgspec import Meta, msgpack
@@ -40,7 +40,7 @@ from chronosdb.wire.errors import (
     Overloaded,
 )
 from chronosdb.wire.event import check_expiry, check_message_id
-from chronosdb.wire.reuse import KEEP, Reuse, check_reuse
+from chronosdb.wire.reuse import LATE_CALL_MS, Reuse, check_reuse
 
 routes: Final = Routes("Events")
 
@@ -64,6 +64,7 @@ class NewEvent(NewContent):
     replace: bool | None = None
     max_wait: Duration | None = None
     if_pending: Literal["keep"] | None = None
+    until: Literal["due", "started"] | None = None
     idempotency_key: Annotated[str, Meta(min_length=1, max_length=255)] | None = None
 
 
@@ -80,6 +81,7 @@ class PublishOptions(Input):
     replace: bool = False
     max_wait: Duration | None = None
     if_pending: Literal["keep"] | None = None
+    until: Literal["due", "started"] | None = None
     retry: bool = True
 
 
@@ -150,7 +152,8 @@ def _item(event: NewEvent, new_id: str, options: PublishOptions, now_ms: int) ->
     if replace and message_id is None:
         raise InvalidArgument("replace needs the message_id of the event to replace")
     max_wait = options.max_wait if event.max_wait is None else event.max_wait
-    reuse = check_reuse(replace, max_wait, event.if_pending or options.if_pending)
+    if_pending = event.if_pending or options.if_pending
+    reuse = check_reuse(replace, max_wait, if_pending, event.until or options.until)
     if reuse and message_id is None:
         raise reuse.missing_id()
     due = due_ms(event.at, event.after, now_ms)
@@ -186,7 +189,7 @@ async def _store(call: Call, topic: str, items: list[_Item], *, retry: bool) -> 
     async def store(partition: int) -> None:
         for indices in _batches(items, routed[partition]):
             some = [items[i] for i in indices]
-            send = _operation(call, some)
+            send = _operation(call, some, now_ms)
             batch, acks = encode_batch([item.row for item in some]), check_acks(some[0].acks)
             attempt = partial(send, topic, partition, batch, acks=acks, partitions=count)
             done = await (call.retry(attempt) if retry else attempt())
@@ -234,16 +237,27 @@ def _latest_due_ms(item: _Item, now_ms: int) -> int:
     return item.row.due_ms
 
 
-def _operation(call: Call, items: list[_Item]) -> Callable[..., Awaitable[PublishResult]]:
-    """Return the session's method that stores a batch of one kind."""
+def _operation(
+    call: Call, items: list[_Item], began_ms: int
+) -> Callable[..., Awaitable[PublishResult]]:
+    """Return a function that stores a batch of one kind, for a request that began at `began_ms`."""
     if (reuse := items[0].reuse) is None:
         return call.session.publish
     token = _token(call, items)
-    if reuse.max_wait_ms:
-        return partial(call.session.debounce, token=token, max_wait_ms=reuse.max_wait_ms)
-    return partial(
-        call.session.keep_pending if reuse == KEEP else call.session.replace, token=token
-    )
+
+    async def send(topic: str, partition: int, batch: bytes, **options: Any) -> PublishResult:
+        session, fields = call.session, (topic, partition, batch, token)
+        waited_ms = None if reuse.terms.until_started else call.now_ms() - began_ms
+        if waited_ms is None or waited_ms >= LATE_CALL_MS:
+            unstarted = partial(session.replace_unstarted, max_wait_ms=reuse.max_wait_ms)
+            method = session.keep_unstarted if reuse.keeps else unstarted
+            response = await method(*fields, waited_ms=waited_ms, **options)
+            return PublishResult.of(response, len(items))
+        if reuse.max_wait_ms:
+            return await session.debounce(*fields, max_wait_ms=reuse.max_wait_ms, **options)
+        return await (session.keep_pending if reuse.keeps else session.replace)(*fields, **options)
+
+    return send
 
 
 def _token(call: Call, items: list[_Item]) -> bytes:

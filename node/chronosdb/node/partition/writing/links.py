@@ -1,0 +1,65 @@
+"""The receipts that keep an id's fired events reachable after the id was used again.
+
+The dedup index knows only an id's newest event. A *link* leads from an event to the last one that
+had fired under its id when it was stored. An event can be reached for as long as the index would
+have known it, and its link lasts at least as long. Links need feature level 5.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from hashlib import blake2b
+
+from chronosdb.node.partition.views.event_state import EventState
+from chronosdb.node.partition.views.receipts import LINK_PREFIX
+from chronosdb.node.partition.views.state import PartitionState
+from chronosdb.node.partition.writing.staging import Staging
+from chronosdb.raft import FeatureLevel
+from chronosdb.wal import Draft
+
+
+def earlier(
+    state: PartitionState, offset: int, receipt: Callable[[bytes], int | None] | None = None
+) -> int | None:
+    """Follow an event's link, if it has one. A proposal passes its staging's `receipt`."""
+    if not state.receipts.has_links:
+        return None
+    result = (receipt or state.receipts.get)(_token(offset))
+    return result - 1 if result and state.dedup.is_known(result - 1) else None
+
+
+def last_fired(staging: Staging, newest: int) -> int | None:
+    """Return the event that a successor of an id's `newest` event must link to, if any."""
+    if staging.feature_level() < FeatureLevel.V5:
+        return None
+    if staging.event_state(newest) is EventState.FIRED:
+        return newest
+    return earlier(staging.state, newest, staging.receipt)
+
+
+def of_successors(staging: Staging, holders: Mapping[int, int | None]) -> dict[int, int]:
+    """Return the links of new events by offset, given the event that had the id of each."""
+    targets = {new: last_fired(staging, old) for new, old in holders.items() if old is not None}
+    return {offset: target for offset, target in targets.items() if target is not None}
+
+
+def note_all(staging: Staging, targets: Mapping[int, int | None]) -> list[Draft]:
+    """Stage the links of some events, given by offset. A target of None removes a link."""
+    staging.state.receipts.has_links |= bool(targets)
+    return [
+        staging.add_receipt(_token(offset), 0 if target is None else target + 1)
+        for offset, target in targets.items()
+    ]
+
+
+def superseded_token(message_id: bytes, key: bytes | None) -> bytes:
+    """Return the token whose result is the offset of the last replacement with `until="started"`.
+
+    With it, a repeated request can finish the withdrawals of one that was interrupted.
+    """
+    name = message_id + b"\xff" + (key or b"")  # An id is UTF-8.
+    return b"superseded " + blake2b(name, digest_size=16).digest()
+
+
+def _token(offset: int) -> bytes:
+    return LINK_PREFIX + offset.to_bytes(8, "big")
