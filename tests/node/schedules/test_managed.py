@@ -2,7 +2,7 @@
 
 import pytest
 
-from chronosdb.wire.managed_schedules import DECLARED_BY
+from chronosdb.node.schedules.schedules import DECLARED_BY
 from tests.support.http_api import Api
 from tests.support.in_process import broker
 

@@ -6,7 +6,6 @@ import datetime as dt
 import logging
 import warnings
 from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -22,7 +21,7 @@ from chronosdb.wire.arguments import (
     span_ms,
     time_ms,
 )
-from chronosdb.wire.errors import AuthError, InvalidArgument, NotFound
+from chronosdb.wire.errors import InvalidArgument
 from chronosdb.wire.event import Data, Duration, Key, Meta, MetaValue, Time, check_key
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import (
@@ -32,7 +31,6 @@ from chronosdb.wire.limits import (
     MAX_SCHEDULE_NAME_CHARS,
     MAX_SCHEDULE_PAYLOAD_BYTES,
 )
-from chronosdb.wire.managed_schedules import restoration_warning
 from chronosdb.wire.messages.schedules import AUTO
 from chronosdb.wire.meta import decode_meta, encode_meta
 from chronosdb.wire.zones import interval_warning, zone_name
@@ -268,12 +266,8 @@ class Schedules:
             NotFound: no such schedule.
         """
         checked = _check_schedule(name)
-        warning = ""
-        if warn:
-            with suppress(NotFound, AuthError):  # The deletion reports its own errors.
-                warning = restoration_warning(checked, (await self.get(checked)).meta)
-        await self._cluster.delete(m.DeleteSchedule(0, checked))
-        if warning:
+        warning = await self._cluster.delete(m.DeleteSchedule(0, checked))
+        if warn and warning:
             log.warning("%s", warning)
 
     async def preview(

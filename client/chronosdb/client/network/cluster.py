@@ -112,10 +112,11 @@ class Cluster:
             " it: upgrade ChronosDB on the nodes"
         )
 
-    async def delete(self, request: m.Request[m.Done]) -> None:
+    async def delete(self, request: m.Request[m.Done]) -> str:
         """Send a request that deletes an object, such as a topic, to any node, with retries.
 
         NotFound on a retry counts as success if an earlier attempt may have deleted the object.
+        Return the node's warning, which is usually empty.
 
         Raises:
             NotFound: the object did not exist.
@@ -123,18 +124,19 @@ class Cluster:
         """
         maybe_deleted = False
 
-        async def once(connection: Connection) -> None:
+        async def once(connection: Connection) -> str:
             nonlocal maybe_deleted
             try:
-                await connection.call(request)
+                return (await connection.call(request)).warning
             except NotFound:
                 if not maybe_deleted:
                     raise
+                return ""
             except ChronosError as error:
                 maybe_deleted = maybe_deleted or not isinstance(error, Overloaded)
                 raise
 
-        await self._on_any_node(request, once)
+        return await self._on_any_node(request, once)
 
     async def _on_any_node(
         self, request: m.Message, once: Callable[[Connection], Awaitable[T]]

@@ -65,8 +65,11 @@ class Closing(Message, frozen=True, array_like=True, tag=5):
     reason: Reason
 
 
-class Done(Answer, frozen=True, array_like=True, tag=6):
+class Done(Answer, frozen=True, array_like=True, omit_defaults=True, tag=6):
     """A success response without a result."""
+
+    #: Why the change may not last, if there is a reason.
+    warning: str = ""
 
 
 class Failed(Answer, frozen=True, array_like=True, tag=7):

@@ -47,9 +47,10 @@ from chronosdb.sched.recurrence import JITTER_MAX_MS, Recurrence
 from chronosdb.wire import EventBatch, encode_batch
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, Conflict, InvalidArgument, NotFound, Overloaded
-from chronosdb.wire.managed_schedules import restoration_warning
 from chronosdb.wire.meta import decode_meta
 
+#: The header with which `chronosdb.contrib.django` marks the schedules that its workers manage.
+DECLARED_BY: Final = "django_schedule_of"
 _PAGE: Final = 100
 _RULES_MAX: Final = 4096
 #: Timeout for a change forwarded to the scheduler, which may have to wait out its grace period.
@@ -131,17 +132,28 @@ class Schedules:
         reply = await self._on_leader(request, caller, m.ScheduleReply)
         if before is None or before.generation == reply.schedule.generation:
             return reply
-        meta = decode_meta(self._describe(before).spec.meta)
-        return msgspec.structs.replace(reply, warning=restoration_warning(name, meta))
+        return msgspec.structs.replace(reply, warning=self._restoration_warning(before))
 
     async def pause(self, name: str, *, paused: bool, caller: ScheduleCaller | None) -> m.Schedule:
         """Pause a schedule, or resume it from now on; raise NotFound if it does not exist."""
         request = m.PauseSchedule(NO_REQUEST, name, paused)
         return (await self._on_leader(request, caller, m.ScheduleReply)).schedule
 
-    async def delete(self, name: str, caller: ScheduleCaller | None) -> None:
+    async def delete(self, name: str, caller: ScheduleCaller | None) -> m.Done:
         """Delete a schedule and cancel its pending events; raise NotFound if it does not exist."""
+        before = self._metadata.view.schedules.get(name)
         await self._on_leader(m.DeleteSchedule(NO_REQUEST, name), caller, m.Done)
+        return m.Done(NO_REQUEST, "" if before is None else self._restoration_warning(before))
+
+    def _restoration_warning(self, info: ScheduleInfo) -> str:
+        """Return what to tell whoever changes a schedule that Django's workers manage, or else ""."""
+        if DECLARED_BY not in decode_meta(self._describe(info).spec.meta):
+            return ""
+        return (
+            f"schedule {info.name} comes from Django's settings, and running workers will restore it"
+            f" within seconds; to stop it, pause it instead (chronos schedule pause {info.name}), or"
+            " change the settings"
+        )
 
     async def trigger(self, name: str, token: bytes, caller: ScheduleCaller | None) -> m.Triggered:
         """Publish one event of a schedule now, even if it is paused.

@@ -77,10 +77,10 @@ class ScheduleOperations(BaseSession):
         return await self._backend.schedules.pause(name, paused=paused, caller=caller)
 
     @operation(Action.ADMINISTER, _schedule, m.DeleteSchedule)
-    async def delete_schedule(self, name: str) -> None:
+    async def delete_schedule(self, name: str) -> m.Done:
         """Delete a schedule and cancel its pending events."""
         caller = self._backend.schedule_owners.caller(self.principal, name)
-        await self._backend.schedules.delete(name, caller)
+        return await self._backend.schedules.delete(name, caller)
 
     @operation(Action.ADMINISTER, _schedule, m.TriggerSchedule, also=_publish)
     async def trigger_schedule(self, name: str, *, token: bytes) -> m.Triggered:

@@ -30,12 +30,9 @@ from chronosdb.wire import limits
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import schedule_runs, span_ms
 from chronosdb.wire.errors import (
-    ChronosError,
     InvalidArgument,
     NotFound,
 )
-from chronosdb.wire.managed_schedules import restoration_warning
-from chronosdb.wire.meta import decode_meta
 from chronosdb.wire.zones import interval_warning, zone_name
 
 routes: Final = Routes("Schedules")
@@ -171,10 +168,7 @@ async def get_schedule(call: Call, name: Name, query: Runs) -> Schedule:
 @routes.delete(_SCHEDULE)
 async def delete_schedule(call: Call, name: Name) -> None:
     """Delete a schedule and cancel its pending events."""
-    with suppress(ChronosError):  # The deletion reports its own errors.
-        schedule = await call.session.get_schedule(name)
-        call.warning = restoration_warning(name, decode_meta(schedule.spec.meta))
-    await call.session.delete_schedule(name)
+    call.warning = (await call.session.delete_schedule(name)).warning
 
 
 @routes.post(_SCHEDULE + "/pause")
