@@ -5,7 +5,7 @@ from __future__ import annotations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from chronosdb.sched import Cursor, FairQueue, Retry, RetryPolicy, fair
+from chronosdb.sched import Cursor, FairQueue, Retry, RetryPolicy, RunSet, fair
 
 
 def filled(keys: list[bytes | None]) -> FairQueue:
@@ -14,9 +14,18 @@ def filled(keys: list[bytes | None]) -> FairQueue:
     return queue
 
 
-def read(queue: FairQueue, keys: list[bytes | None]) -> None:
-    while (run := queue.keys_wanted(0, len(keys))) is not None:
-        queue.add_keys(run[0], keys[run[0] : run[1]])
+def read(queue, keys, now_ms=0, most=None):
+    """Give a queue all the keys that it wants, `most` at a time. Return how many it read again."""
+    reread = 0
+    while True:
+        queue.has_work(len(keys), now_ms)
+        if run := queue.rereads_wanted(0, len(keys)):
+            queue.add_rereads(run[0], keys[slice(*run)][:most])
+            reread += run[1] - run[0]
+        elif run := queue.keys_wanted(0, len(keys)):
+            queue.add_keys(run[0], keys[slice(*run)][:most])
+        else:
+            return reread
 
 
 def positions(grants) -> list[int]:
@@ -43,27 +52,65 @@ def test_keys_take_turns_however_events_are_purged_taken_and_put_back(keys, purg
     assert delivered == sorted(waiting, key=lambda p: (rounds[p], keys.index(keys[p])))
 
 
-def test_a_flood_of_one_key_takes_no_room():
-    keys: list[bytes | None] = [*[b"large"] * (2 * fair.RUNS_MAX), b"small"]
-    assert positions(filled(keys).take(1, 3, len(keys), 0)) == [0, len(keys) - 1, 1]
+def test_a_flood_of_one_key_is_read_only_once():
+    keys: list[bytes | None] = [*[b"large"] * 100_000, b"small"]
+    queue = filled(keys)
+    assert positions(queue.take(1, 3, len(keys), 0)) == [0, len(keys) - 1, 1]
+    assert queue.take(1, 99_000, len(keys), 0) == [(2, 99_002, 1)]
+    assert read(queue, keys) == 0
 
 
 def test_an_exhausted_look_ahead_moves_on_as_events_are_delivered(monkeypatch):
-    monkeypatch.setattr(fair, "RUNS_MAX", 2048)
-    keys: list[bytes | None] = [*[b"a", b"b"] * 1500, b"small"]
+    monkeypatch.setattr(fair, "KEYS_MAX", 2048)
+    keys: list[bytes | None] = [b"%d" % n for n in range(3000)]
     queue, end = filled(keys), len(keys)
     assert queue.is_exhausted(end)
-    assert end - 1 not in positions(queue.take(1, 1024, end, 0))
+    queue.take(1, 1024, end, 0)
     read(queue, keys)
     assert not queue.is_exhausted(end)
-    assert end - 1 in positions(queue.take(1, 3, end, 0))
 
 
 def test_purging_a_full_look_ahead_makes_room_for_the_next_keys(monkeypatch):
-    monkeypatch.setattr(fair, "RUNS_MAX", 1024)
-    queue = filled([b"a", b"b"] * 1000)
+    monkeypatch.setattr(fair, "KEYS_MAX", 1024)
+    queue = filled([b"%d" % n for n in range(2000)])
     queue.ack(0, 1024, 2000)
+    assert not queue.has_work(2000, 0)
     assert queue.keys_wanted(0, 2000) == (1024, 2000)
+
+
+def test_members_that_each_handle_one_event_and_leave_starve_no_key():
+    keys = [*[b"a"] * 4, *[b"b"] * 4, *[b"c"] * 4]
+    queue, handled = filled(keys), []
+    for member in range(6):
+        first = positions(queue.take(member, 5, len(keys), 0, buffered=True))[0]
+        handled.append(keys[first])
+        queue.ack(first, first + 1)
+        queue.release(member, 0)
+    assert handled == [b"a", b"b", b"c"] * 2
+
+
+def withholding(keys, *runs):
+    queue = FairQueue(RetryPolicy(), Cursor(0))
+    queue.withhold(RunSet(runs), 0)
+    read(queue, keys)
+    return queue
+
+
+def test_a_key_is_released_as_soon_as_its_own_withheld_events_have_ended():
+    queue = withholding([b"a", b"b", b"a", b"a", b"b"], (0, 3))
+    queue.ack(0, 1, 5)
+    assert not queue.has_work(5, 0)
+    queue.ack(2, 3, 5)
+    assert positions(queue.take(1, 9, 5, 0)) == [3]
+
+
+def test_events_without_a_key_do_not_wait_for_withheld_ones():
+    keys = [None, None]
+    queue = withholding(keys, (0, 1))
+    assert positions(queue.take(1, 9, 2, 0)) == [1]
+    queue.end_withholding()
+    read(queue, keys)
+    assert positions(queue.take(1, 9, 2, 0)) == [0]
 
 
 def serve(queue: FairQueue, end: int, failing: set[int], count: int) -> list[int]:
@@ -91,9 +138,10 @@ def test_saved_retries_take_turns_once_their_keys_are_read() -> None:
     assert serve(queue, 5, set(), 5) == [0, 3, 1, 4, 2]
 
 
-def test_a_queue_that_is_full_of_retries_delivers_them_without_their_keys() -> None:
-    queue = FairQueue(RetryPolicy(max_waiting=2), Cursor(0), dict.fromkeys(range(2), Retry(2, 0)))
-    assert serve(queue, 3, set(), 1) == [0]
+def test_a_queue_that_is_full_of_retries_delivers_only_those() -> None:
+    queue = FairQueue(RetryPolicy(max_waiting=2), Cursor(0), dict.fromkeys((1, 2), Retry(2, 0)))
+    read(queue, [b"a", b"b", b"c"])
+    assert serve(queue, 3, set(), 3) == [1, 0, 2]
 
 
 def test_retries_beyond_the_limit_of_known_keys_share_a_turn(monkeypatch) -> None:

@@ -92,6 +92,7 @@ EXEMPT = {
         "It formats a listing that the audit reads through the client.",
     ),
     **_named("extend", "A lease's length is a matter of timing."),
+    **_named("evict_member", "Frozen workers are in tests/handlers."),
     **_named("claim leave", "Crashes and lost responses of workers are in tests/conformance."),
     **_named(
         "list_webhooks create_webhook get_webhook update_webhook rotate_webhook delete_webhook",

@@ -803,6 +803,8 @@ export interface components {
             lease_ms: number;
             /** @description 1: claim the event before starting it. 2: also run it alone. */
             suspicion?: number;
+            /** @description When the lease began, on the leader's clock. Nodes before 0.6.0 omit it. */
+            sent_ts?: number;
             /** @description The event's key, as text. Events with the same key share a partition. */
             key?: string;
             /** @description The key in base64, in place of `key`. */

@@ -10,10 +10,9 @@ from chronosdb.sched.cursor import Cursor
 from chronosdb.sched.errors import CorruptStateError, PolicyError, RecurrenceError, SchedError
 from chronosdb.sched.fair import FairQueue
 from chronosdb.sched.group import Failure, Grant, GroupQueue
-from chronosdb.sched.key_limits import KeyLimits
+from chronosdb.sched.key_limits import KeyLimiter, KeyLimits
 from chronosdb.sched.keyed import KeyedQueue
 from chronosdb.sched.lease import Lease, LeaseTable, Stage
-from chronosdb.sched.limited import LimitedQueue
 from chronosdb.sched.look_ahead import LookAheadQueue
 from chronosdb.sched.pending import PendingSet
 from chronosdb.sched.quota import Demand, Limits, Quota, Share
@@ -37,11 +36,11 @@ __all__ = [
     "FairQueue",
     "Grant",
     "GroupQueue",
+    "KeyLimiter",
     "KeyLimits",
     "KeyedQueue",
     "Lease",
     "LeaseTable",
-    "LimitedQueue",
     "Limits",
     "LookAheadQueue",
     "PendingSet",

@@ -1,90 +1,279 @@
 """Delivery in which keys take turns, so that one key's backlog does not delay the others.
 
-Each turn delivers one of a key's due retries, or else its oldest fresh event. Events without a key share
-one turn. Unlike in a keyed group, several events of a key can be leased at once.
+Each turn delivers one of a key's due retries, or else its oldest fresh event. Events without a key
+share one turn. Unlike in a keyed group, several events of a key can be leased at once.
+
+Keys may have limits. A key at its limit is *held*: it leaves the turns until one of its leases ends
+or its rate allows the next start, and costs nothing meanwhile. Events without a key have no limit.
 """
 
 from __future__ import annotations
 
-import struct
+import heapq
 import weakref
 from collections import OrderedDict
 from itertools import groupby
 from types import MethodType
 from typing import TYPE_CHECKING, Final
 
+from chronosdb.sched.cursor import POSITION_MAX
 from chronosdb.sched.group import Grant
+from chronosdb.sched.key_limits import KeyLimiter, KeyLimits
+from chronosdb.sched.key_lines import KeyLines
 from chronosdb.sched.lease import Lease, Stage
 from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened, within
+from chronosdb.sched.runs import RunSet
 
 if TYPE_CHECKING:
-    from collections.abc import Mapping, Sequence
+    from collections.abc import Callable, Iterable, Mapping, Sequence
 
     from chronosdb.sched.cursor import Cursor
+    from chronosdb.sched.group import Failure
     from chronosdb.sched.lease import Piece
     from chronosdb.sched.retry import RetryPolicy
     from chronosdb.sched.retry_table import Retry, RetryRows
     from chronosdb.sched.runs import Run
 
-#: The most keys that wait, and the most runs. Consecutive events of one key are a single run.
+#: No more keys are read while this many wait for their turn.
 KEYS_MAX: Final = 65_536
-RUNS_MAX: Final = 262_144
-#: The most unfinished deliveries whose keys are kept. The retries of others share the keyless turn.
+#: The same for the keys that have waiting events, including those that cannot have a turn.
+LINES_MAX: Final = 262_144
+#: The most unfinished deliveries whose keys a queue without limits keeps. The retries of further
+#: ones share the turn of the events without a key.
 OWNERS_MAX: Final = 262_144
-_RUN: Final = struct.Struct("qq")
-_POSITION: Final = struct.Struct("q")
+
+
+def _do_nothing() -> None:
+    pass
 
 
 class FairQueue(LookAheadQueue):
-    """A queue that delivers one event of each waiting key in turn.
+    """A queue that delivers one event of each key in turn, as far as the key's limits allow.
 
-    An event that is acked or purged while it waits stays listed, and is skipped when it comes up.
+    Its caller also passes the keys that `rereads_wanted` names to `add_rereads`. An event that is
+    acked or purged while it waits stays listed, and is skipped when it comes up. b"" is no key.
     """
 
     __slots__ = (
         "__weakref__",
-        "_must_sort",
+        "_due",
+        "_has_lost_owners",
+        "_last_turn",
+        "_lines",
+        "_must_reorder",
+        "_owed",
         "_owners",
-        "_retry_turns",
-        "_runs",
+        "_passed",
+        "_turn_numbers",
         "_turns",
-        "_unhandled",
-        "_withheld_keys",
+        "_unknown",
+        "_withheld_counts",
+        "_withheld_owners",
+        "limiter",
+        "wake",
     )
 
     def __init__(
         self, policy: RetryPolicy, cursor: Cursor, retries: Mapping[int, Retry] | None = None
     ) -> None:
         super().__init__(policy, cursor, retries)
-        # The waiting keys in the order of their turns, with their packed runs; b"" is no key.
-        self._turns: OrderedDict[bytes, bytearray] = OrderedDict()
-        self._runs = 0
-        # Those of these keys that have due retries, with their packed positions.
-        self._retry_turns: OrderedDict[bytes, bytearray] = OrderedDict()
-        # The keys of the unsettled events that were delivered.
-        self._owners: dict[int, bytes] = {}
+        #: Called when the queue may have new events to deliver or keys to read.
+        self.wake: Callable[[], None] = _do_nothing
+        #: None unless the keys have limits.
+        self.limiter: KeyLimiter | None = None
         self._retries.on_due = MethodType(FairQueue._list_retries, weakref.proxy(self))
-        # Events that had their turn, but were put back unhandled. They go first: in the order of
-        # their turns if they were never sent, and else in position order, which is that of each key.
-        # The next is last: an empty list is far smaller than an empty deque.
-        self._unhandled: list[Run] = []
-        self._must_sort = False
-        # The keys of withheld events. Their later events get no turn, which keeps each key's order.
-        self._withheld_keys: dict[bytes, None] = {}  # An empty set is three times as large.
+        self._lines = KeyLines()
+        # A heap of each key's due retries, by attempt and position, so that one which keeps failing
+        # does not starve the others. Those that have ended are dropped when they come up.
+        self._due: dict[bytes, list[int]] = {}
+        # Invariant: a key with a listed event is in `_turns`, `_passed` or `_withheld_counts`, or is
+        # held. `_passed` has the keys that missed their turn because only retries were delivered.
+        self._turns: OrderedDict[bytes, None] = OrderedDict()
+        self._passed: OrderedDict[bytes, None] = OrderedDict()
+        # The keys of the unsettled events that were delivered. Events without a key have no entry.
+        self._owners: dict[int, bytes] = {}
+        self._has_lost_owners = False
+        # The events whose leases were resumed, until their keys are read.
+        self._unknown = RunSet()
+        # Turns are numbered, so that unused ones can be given back in their order.
+        self._last_turn = 0
+        self._turn_numbers: dict[int, int] = {}
+        # The number of the earliest turn that each key is owed.
+        self._owed: dict[bytes, int] = {}
+        self._must_reorder = False
+        # A key gets no turn while it has withheld events, which keeps its order and its limits.
+        self._withheld_counts: dict[bytes, int] = {}
+        self._withheld_owners: dict[int, bytes] = {}
+
+    # ---- limits ------------------------------------------------------------------------------
+
+    def set_limits(self, limits: KeyLimits) -> None:
+        """Change the limits. Existing leases count, and so do the starts under an earlier rate."""
+        if self.limiter is None:
+            self.limiter = KeyLimiter(MethodType(FairQueue._free, weakref.proxy(self)))
+            if self._has_lost_owners:
+                self._has_lost_owners = False
+                self._read_anew()
+            self._count_leases(0, POSITION_MAX)
+        self.limiter.set_limits(limits)
+        if limits == KeyLimits():
+            self.limiter = None
+        self._leases.on_end = None if self.limiter is None else self.limiter.end
+
+    def is_at_limit(self, key: bytes | None, now_ms: int) -> bool:
+        """Tell whether a key's limits allow it no delivery now."""
+        return self.limiter is not None and not self.limiter.allows(shortened(key or b""), now_ms)
+
+    def begin(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+        """Charge events that a consumer asks to start to their keys, or else put them back."""
+        if self.limiter is not None:
+            for position in self._unstarted(self.limiter, start, stop, member, attempt):
+                if self.limiter.may_start(position, now_ms):
+                    self.limiter.start(position, now_ms)
+                else:
+                    self.put_back(position, position + 1, member, attempt, now_ms)
+                    self.wake()
+
+    def started(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+        """Charge events that a consumer has started without asking to their keys."""
+        if self.limiter is not None:
+            for position in self._unstarted(self.limiter, start, stop, member, attempt):
+                self.limiter.start(position, now_ms)
+
+    def _unstarted(
+        self, limiter: KeyLimiter, start: int, stop: int, member: int, attempt: int
+    ) -> list[int]:
+        return [
+            position
+            for position in sorted(within(limiter.unstarted, start, stop))
+            if (lease := self._leases.holder(position)) and lease[:2] == (member, attempt)
+        ]
+
+    def _count_leases(self, start: int, stop: int) -> None:
+        """Count leases that `take` has not counted for their keys, once those are known."""
+        for first, last, _ in self._leases.overlaps(start, stop):
+            for position in range(first, last):
+                if (key := self._owners.get(position)) is None:
+                    self._unknown.add(position, position + 1)
+                elif self.limiter is not None:
+                    self.limiter.count(position, key)
+
+    def _free(self, key: bytes) -> None:
+        """Give a turn to a key that was held."""
+        self._turns[key] = None
+        self.wake()
+
+    # ---- reading keys ------------------------------------------------------------------------
+
+    def rereads_wanted(self, first: int, end: int) -> Run | None:
+        """Return the next events whose keys are needed again, among the stored `[first, end)`."""
+        self._unknown.remove(0, first)
+        if (unknown := self._unknown.first()) is not None:
+            start = unknown[0]
+            return (start, min(end, start + READ_STEP)) if start < end else None
+        while (wanted := self._lines.wanted()) is not None:
+            start = self._cursor.next_unsettled(max(first, wanted))
+            if start < self._scanned:
+                stop = min(end, self._scanned, start - start % READ_STEP + READ_STEP)
+                return (start, stop) if start < stop else None
+            self.add_rereads(start, ())
+        return None
+
+    def add_rereads(self, start: int, keys: Sequence[bytes | None]) -> None:
+        """Record the keys of the first events that `rereads_wanted` has just named."""
+        short = _shortened(keys)
+        if not self._unknown:
+            for key in self._lines.refill(start, short, self._scanned, self._ahead):
+                self._offer(key)
+            return
+        for first, last in self._unknown.remove(start, start + len(keys)):
+            for position in range(first, last):
+                if key := short[position - start]:
+                    self._owners[position] = key
+                    self._count_leases(position, position + 1)
+            self._relist(range(first, last))
+
+    def _add_run(self, start: int, keys: Sequence[bytes | None]) -> None:
+        short = _shortened(keys)
+        stop = start + len(keys)
+        self._lines.extend(start, short)
+        for key in dict.fromkeys(short):
+            self._offer(key)
+        for first, last in self.withheld.overlaps(start, stop):
+            self._note_withheld(first, short[first - start : last - start])
+        if self._retries.count:
+            retries = self._retries.following(start, len(keys))["position"]
+            positions = retries[retries < stop].tolist()
+            for position in positions:
+                self._note_owner(position, position + 1, short[position - start])
+            self._relist(positions)
+
+    def _note_owner(self, start: int, stop: int, key: bytes) -> None:
+        if not key:
+            return
+        if self.limiter is None and len(self._owners) >= OWNERS_MAX:
+            self._has_lost_owners = True
+        elif stop - start == 1:
+            self._owners[start] = key
+        else:
+            self._owners.update(dict.fromkeys(range(start, stop), key))
+
+    def _room(self) -> int:
+        room = min(KEYS_MAX - len(self._turns), LINES_MAX - len(self._lines))
+        return room if room >= READ_STEP else 0  # Fewer keys are not worth a read.
+
+    def _forget_waiting(self) -> None:
+        self._lines = KeyLines()
+        self._due.clear()
+        self._turns.clear()
+        self._passed.clear()
+        self._withheld_counts.clear()
+        self._withheld_owners.clear()
+
+    # ---- withheld events ---------------------------------------------------------------------
+
+    def resume(
+        self, start: int, stop: int, lease: Lease, replaces: Callable[[Lease], bool]
+    ) -> None:
+        """Restore a lease that a consumer reports, and count it for its keys."""
+        super().resume(start, stop, lease, replaces)
+        self._count_leases(start, stop)
 
     def end_withholding(self) -> None:
         """Make the withheld events deliverable, by reading all keys again."""
+        if self.withheld or self._withheld_counts:
+            self._read_anew()
         super().end_withholding()
-        self._withheld_keys.clear()
-        self._turns.clear()
-        self._retry_turns.clear()
-        self._runs = 0
-        self._scanned = self._cursor.low
 
-    def keys_wanted(self, first: int, end: int) -> Run | None:
-        """Return the next events whose keys are needed, among the stored ones, `[first, end)`."""
-        self._next_run()  # Purged events must not keep a full look-ahead from moving on.
-        return super().keys_wanted(first, end)
+    def _note_withheld(self, start: int, keys: Sequence[bytes]) -> None:
+        counts = self._withheld_counts
+        for key, same in groupby(keys):
+            positions = range(start, start + len(list(same)))
+            start = positions.stop
+            if key:
+                counts[key] = counts.get(key, 0) + len(positions)
+                # Beyond the limit, a key waits until the withholding ends.
+                if len(self._withheld_owners) < OWNERS_MAX:
+                    self._withheld_owners.update(dict.fromkeys(positions, key))
+
+    def _forget(self, start: int, stop: int) -> None:
+        super()._forget(start, stop)
+        for position in within(self._withheld_owners, start, stop) if self._withheld_owners else ():
+            key = self._owners[position] = self._withheld_owners.pop(position)
+            if left := self._withheld_counts.pop(key) - 1:
+                self._withheld_counts[key] = left
+            else:
+                self._offer(key)
+                self.wake()
+
+    def _has_uncounted_leases(self) -> bool:
+        """Tell whether consumers may hold events whose keys are needed, and are not read yet."""
+        if self._unknown.count:
+            return True
+        last = self.withheld.last() if self.limiter is not None else None
+        return last is not None and last[1] > self._scanned
+
+    # ---- turns -------------------------------------------------------------------------------
 
     def take(
         self,
@@ -96,29 +285,29 @@ class FairQueue(LookAheadQueue):
         buffered: bool = False,
         lease_ms: int = 0,
     ) -> list[Grant]:
-        """Lease up to `limit` events to a consumer, in the order of their keys' turns."""
+        """Lease up to `limit` events to a consumer, in the order of their keys' turns.
+
+        Under a rate, the caller then reports each start with `begin` or `started`.
+        """
         if not self.has_work(end, now_ms):
             return []
-        if self._next_run() is None:
-            # The queue is full of retries whose keys are not read, and may not be until some go.
-            return super().take(member, limit, end, now_ms, buffered=buffered, lease_ms=lease_ms)
         stage = Stage.BUFFERED if buffered else Stage.STARTED
         first = Lease(member, 1, now_ms + (lease_ms or self.policy.ack_timeout_ms), 0, stage)
         pieces: list[Piece] = []
         is_full = self.is_full
-        while limit > 0 and (turn := self._next_turn(is_full)) is not None and turn[1][0] < end:
+        while limit > 0 and (turn := self._next_turn(now_ms, is_full)) and turn[1][0] < end:
             key, (start, stop) = turn
-            if self._retries and (retry := self._retries.due(start)) is not None:
+            if key in self._due and (retry := self._retries.due(start)) is not None:
                 self._retries.drop(start, stop)
-                lease = Lease(member, retry.attempt, first.deadline_ms, retry.failures, stage)
+                lease = first._replace(attempt=retry.attempt, failures=retry.failures)
             else:
-                count = limit if key is None or len(self._turns) == 1 else 1
-                stop, lease = min(stop, start + count, end), first
+                is_alone = len(self._turns) == 1 and not self._passed
+                count = limit if is_alone and not (key and self.limiter) else 1
+                stop = min(stop, start + count, end)
+                lease = first
                 self._reserve(start, stop)
-                if key and len(self._owners) < OWNERS_MAX:
-                    self._owners.update(dict.fromkeys(range(start, stop), key))
             limit -= stop - start
-            self._end_turn(key)
+            self._use_turn(key, start, stop, now_ms)
             if pieces and pieces[-1][1:] == (start, lease):
                 start = pieces.pop()[0]
             pieces.append((start, stop, lease))
@@ -126,138 +315,153 @@ class FairQueue(LookAheadQueue):
             self._leases.grant(*piece)
         return [Grant(start, stop, lease.attempt) for start, stop, lease in pieces]
 
-    def undo_take(self, grants: Sequence[Grant], sent: int, now_ms: int) -> None:
-        """Cancel the leases of events that were not sent. They keep the order of their turns."""
-        super().undo_take(grants, sent, now_ms)
-        self._must_sort = False
-
     def has_work(self, end: int, now_ms: int) -> bool:
-        """Tell whether a due retry or a new event is ready to be delivered."""
-        has_retry = bool(self._retries) and self._retries.has_due(end, now_ms)
-        if self._departures or self.is_full:
-            return has_retry and not self._departures
-        return (run := self._next_run()) is not None and run[0] < end
+        """Tell whether a key that is below its limits has a due retry or a new event."""
+        if self._retries.count:
+            self._retries.has_due(end, now_ms)  # Lists them.
+        if self.limiter is not None:
+            self.limiter.end_sleeps(now_ms)
+        if self._departures or self._has_uncounted_leases():
+            return False
+        if self._must_reorder:
+            self._reorder()
+        had_room = self._room()
+        refills = self._lines.refills
+        turn = self._next_turn(now_ms, self.is_full)
+        if self._lines.refills > refills or (not had_room and self._room()):
+            self.wake()
+        return turn is not None and turn[1][0] < end
+
+    def return_turns(self, positions: Iterable[int]) -> None:
+        """Give keys back the turns that they have used for events which no handler has started."""
+        for position in positions:
+            key = self._owners.get(position, b"")
+            number = self._turn_numbers.get(position, self._last_turn)
+            self._owed[key] = min(number, self._owed.get(key, number))
+            self._must_reorder = True
+
+    def expire(
+        self, now_ms: int, unit: float, is_lost: Callable[[int], bool] | None = None
+    ) -> list[Failure]:
+        """End the leases whose ack deadline has passed, and the waits for a rate that are over."""
+        if self.limiter is not None:
+            self.limiter.end_sleeps(now_ms)
+        return super().expire(now_ms, unit, is_lost)
+
+    def next_event_ms(self) -> int | None:
+        """Return when a lease expires, a retry becomes due, or a held key's rate frees it."""
+        own_ms = super().next_event_ms()
+        wake_ms = None if self.limiter is None else self.limiter.pacer.next_wake_ms()
+        if own_ms is None or wake_ms is None:
+            return wake_ms if own_ms is None else own_ms
+        return min(own_ms, wake_ms)
+
+    def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
+        """Move all deadlines earlier after the clock jumped back; return the changed retries."""
+        if self.limiter is not None:
+            self.limiter.pacer.set_back(by_ms)
+        return super().set_back(by_ms, now_ms)
 
     def commit(self, start: int, stop: int) -> None:
         """Mark the events numbered `[start, stop)` as finished, once their ack is durable."""
         super().commit(start, stop)
+        if self._unknown.remove(start, stop):
+            self.wake()
+        for position in within(self._turn_numbers, start, stop):
+            del self._turn_numbers[position]
         for position in within(self._owners, start, stop):
-            del self._owners[position]
+            key = self._owners.pop(position)
+            if self.limiter is not None:
+                self.limiter.forget(position, key)
 
-    def _forget_waiting(self) -> None:
-        self._turns.clear()
-        self._retry_turns.clear()
-        self._runs = 0
-
-    def _room(self) -> int:
-        room = min(KEYS_MAX - len(self._turns) - len(self._withheld_keys), RUNS_MAX - self._runs)
-        return room if room >= READ_STEP else 0  # Fewer keys are not worth a read.
-
-    def _add_run(self, start: int, keys: Sequence[bytes | None]) -> None:
-        if self._retries:
-            self._add_saved_retries(start, keys)
-        for resumed in self._leases.overlaps(start, start + len(keys)):
-            for position in range(*resumed[:2]):
-                self._note_owner(position, keys[position - start])
-        for whole_key, same in groupby(keys):
-            first, start = start, start + len(list(same))
-            key = shortened(whole_key or b"")
-            if key and self.withheld.count and self.withheld.overlaps(first, start):
-                self._withheld_keys[key] = None
-            if key in self._withheld_keys:
-                continue
-            runs = self._turns.setdefault(key, bytearray())
-            if runs and (last := _RUN.unpack_from(runs, len(runs) - _RUN.size))[1] == first:
-                _RUN.pack_into(runs, len(runs) - _RUN.size, last[0], start)
-            else:
-                runs += _RUN.pack(first, start)
-                self._runs += 1
-
-    def _add_saved_retries(self, start: int, keys: Sequence[bytes | None]) -> None:
-        """Learn the keys of the retries that an earlier leader has left."""
-        for position in self._retries.following(start, len(keys))["position"].tolist():
-            if position < start + len(keys):
-                self._note_owner(position, keys[position - start])
-                if self._retries.due(position) is not None:
-                    self._list_retry(position)
-
-    def _note_owner(self, position: int, key: bytes | None) -> None:
-        if key and len(self._owners) < OWNERS_MAX:
-            self._owners[position] = shortened(key)
-
-    def _list_retries(self, rows: RetryRows) -> None:
-        for position in rows["position"][rows["position"] < self._scanned].tolist():
-            self._list_retry(position)
-
-    def _list_retry(self, position: int) -> None:
-        key = self._owners.get(position, b"")
-        self._turns.setdefault(key, bytearray())
-        self._retry_turns.setdefault(key, bytearray()).extend(_POSITION.pack(position))
-
-    def _next_run(self) -> Run | None:
-        turn = self._next_turn(self.is_full)
-        return turn and turn[1]
-
-    def _next_turn(self, retries_only: bool) -> tuple[bytes | None, Run] | None:
-        """Return the next key, or None for unhandled events, with a retry or a run of fresh ones.
-
-        Drop the entries that precede them.
-        """
-        if self._must_sort:
-            self._unhandled, self._must_sort = sorted(self._unhandled, reverse=True), False
-        while self._unhandled and not retries_only:
-            start, stop = self._unhandled[-1]
-            if self._retries and self._retries.due(start) is not None:
-                return None, (start, start + 1)
-            if (gap := self._ahead.next_gap(start, stop)) is not None:
-                return None, gap
-            self._unhandled.pop()
-        turns = self._retry_turns if retries_only else self._turns
-        while turns:
+    def _next_turn(self, now_ms: int, retries_only: bool) -> tuple[bytes, Run] | None:
+        """Return the next key with its events, and drop the keys before it from the turns."""
+        while turns := self._turns if retries_only else self._passed or self._turns:
             key = next(iter(turns))
-            run = self._first_retry(key) if retries_only else self._oldest(key)
-            if run is not None:
-                return key, run
+            if (run := self._next_of(key, now_ms)) is not None:
+                if key in self._due or not retries_only:
+                    return key, run
+                self._passed[key] = None
+            del turns[key]
         return None
 
-    def _end_turn(self, key: bytes | None) -> None:
-        """Move a key to the back, unless it has nothing left."""
-        if key is None:
-            self._next_turn(retries_only=False)  # Unlists a retry before it can become due again.
-        elif self._oldest(key) is not None:
-            self._turns.move_to_end(key)
-            if key in self._retry_turns:
-                self._retry_turns.move_to_end(key)
+    def _next_of(self, key: bytes, now_ms: int) -> Run | None:
+        """Return the events that a key may be sent now. Hold the key if its limits forbid that."""
+        if key in self._withheld_counts:
+            return None
+        run = self._first_retry(key) if key in self._due else None
+        run = run or self._lines.first(key, self._ahead)
+        if run is None or self.limiter is None or self.limiter.allows(key, now_ms):
+            return run
+        self.limiter.hold(key, now_ms)
+        return None
 
     def _first_retry(self, key: bytes) -> Run | None:
-        """Return a key's first due retry, or unlist the key's retries if it has none."""
-        positions = self._retry_turns[key]
-        while positions:
-            [position] = _POSITION.unpack_from(positions)
-            if self._retries.due(position) is not None:
+        due = self._due[key]
+        while due:
+            attempt, position = divmod(due[0], POSITION_MAX)
+            if (retry := self._retries.due(position)) is not None and retry.attempt == attempt:
                 return position, position + 1
-            del positions[: _POSITION.size]
-        del self._retry_turns[key]
+            heapq.heappop(due)
+        del self._due[key]
         return None
 
-    def _oldest(self, key: bytes) -> Run | None:
-        """Return a key's first due retry or its first fresh events, or forget it if it has none."""
-        if key in self._retry_turns and (retry := self._first_retry(key)) is not None:
-            return retry
-        runs = self._turns[key]
-        while runs:
-            if (gap := self._ahead.next_gap(*_RUN.unpack_from(runs))) is not None:
-                return gap
-            del runs[: _RUN.size]
-            self._runs -= 1
-        del self._turns[key]
-        return None
+    def _use_turn(self, key: bytes, start: int, stop: int, now_ms: int) -> None:
+        """Record that a key is sent some events, and move it to the back unless it has no more."""
+        self._note_owner(start, stop, key)
+        if key and self.limiter is not None:
+            self.limiter.send(start, key)
+        self._last_turn += 1
+        if len(self._turn_numbers) < OWNERS_MAX:
+            self._turn_numbers[start] = self._last_turn
+        if self._owed:
+            self._owed.pop(key, None)
+        if self._passed:
+            self._passed.pop(key, None)
+        self._turns.pop(key, None)
+        if self._next_of(key, now_ms) is not None:
+            self._turns[key] = None
+
+    def _reorder(self) -> None:
+        """Move the keys that are owed a turn to the front, in the order of those turns."""
+        self._must_reorder = False
+        self._owed = {key: number for key, number in self._owed.items() if key in self._turns}
+        for key in sorted(self._owed, key=self._owed.__getitem__, reverse=True):
+            self._turns.move_to_end(key, last=False)
+
+    def _offer(self, key: bytes) -> None:
+        """Give a turn to a key that has gained an event, unless it has one or is held."""
+        if self.limiter is None or key not in self.limiter.held:
+            self._turns[key] = None
+
+    def _relist(self, positions: Iterable[int]) -> None:
+        """List those of some events that wait again. The others follow once their keys are read."""
+        for position in positions:
+            if position >= self._scanned or (self._unknown.count and position in self._unknown):
+                continue
+            key = self._owners.get(position, b"")
+            if self._retries.count and (retry := self._retries.due(position)) is not None:
+                rank = retry.attempt * POSITION_MAX + position
+                heapq.heappush(self._due.setdefault(key, []), rank)
+            elif position not in self._ahead:
+                self._lines.put_back(key, position)
+            else:
+                continue
+            self._offer(key)
+
+    def _list_retries(self, rows: RetryRows) -> None:
+        self._relist(rows["position"].tolist())
 
     def _put_back(self, piece: Piece, now_ms: int) -> None:
         super()._put_back(piece, now_ms)
-        start, stop, lease = piece
-        self._must_sort = True
-        if lease.attempt == 1:
-            self._unhandled.append((start, stop))
-        elif self._retries.has_due(stop, now_ms):
-            self._unhandled.extend((at, at + 1) for at in reversed(range(start, stop)))
+        positions = range(piece[0], piece[1])
+        if self.limiter is not None:
+            for position in positions:
+                self.limiter.refund(position, self._owners.get(position, b""))
+        self._relist(positions)
+        self.return_turns(positions)
+
+
+def _shortened(keys: Sequence[bytes | None]) -> list[bytes]:
+    distinct = {key: shortened(key or b"") for key in set(keys)}
+    return list(map(distinct.__getitem__, keys))

@@ -472,7 +472,18 @@ class GroupQueue:
 
         Returns the ranges that the consumer still holds and had not claimed before.
         """
+        self.begin(start, stop, member, attempt, now_ms)
         return self._leases.claim(start, stop, member, attempt, now_ms + self.policy.ack_timeout_ms)
+
+    def begin(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+        """Note that a consumer asks to start events. Only a key's rate can end their leases then."""
+
+    def started(self, start: int, stop: int, member: int, attempt: int, now_ms: int) -> None:
+        """Note that a consumer has started events without asking. Only a key's rate counts that."""
+
+    def watch_members(self, callback: Callable[[int], None] | None) -> None:
+        """Have `callback` called with a consumer whenever one of its leases has ended."""
+        self._leases.on_member_freed = callback
 
     def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
         """Move lease and retry deadlines earlier after the system clock jumped back by `by_ms`.

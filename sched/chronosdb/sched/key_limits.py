@@ -1,27 +1,23 @@
-"""What each key of a fair group has used of its limits: its leases, and its rate."""
+"""What each key of a fair group has used of its limits: its leases, and its rate.
+
+A rate counts starts, and not deliveries. Until an event starts, it only *reserves* a start, so that
+its key is sent no more than could start at once. An event that is never started has used nothing.
+"""
 
 from __future__ import annotations
 
-import heapq
 import math
-from collections import OrderedDict
-from typing import TYPE_CHECKING, Final, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
-from chronosdb.sched.lease import Lease, LeaseTable
-from chronosdb.sched.quota import BURST_MS
-from chronosdb.sched.runs import RunSet
+from chronosdb.sched.look_ahead import within
+from chronosdb.sched.pacer import Pacer
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
-#: The most keys whose last delivery is remembered. The one served longest ago is forgotten first.
-PACED_MAX: Final = 524_288
-#: The most keys that one call wakes.
-_WAKE_STEP: Final = 1024
+    from collections.abc import Callable, Iterable
 
 
 class KeyLimits(NamedTuple):
-    """Each key's deliveries per second and leases at a time. None is no limit."""
+    """Each key's starts per second and leases at a time. None is no limit."""
 
     rate: float | None = None
     concurrency: int | None = None
@@ -32,106 +28,109 @@ class KeyLimits(NamedTuple):
         return own < (other.concurrency or math.inf, other.rate or math.inf)
 
 
-class KeyLeases(LeaseTable):
-    """A lease table that counts the leases of each key, and calls `on_end` as one of them ends."""
+class KeyLimiter:
+    """Holds the keys that are at their limits, and calls `on_free` with each one that may not be."""
 
-    __slots__ = ("_on_end", "by_key", "owners", "unknown")
+    def __init__(self, on_free: Callable[[bytes], None]) -> None:
+        self.limits = KeyLimits()
+        self.pacer = Pacer()
+        #: The keys that were found to be at a limit, as an ordered set.
+        self.held: dict[bytes, None] = {}
+        #: The leased events that have not started, and whether each still has its reservation.
+        self.unstarted: dict[int, bool] = {}
+        self._on_free = on_free
+        # The keys of the leased events.
+        self._keys: dict[int, bytes] = {}
+        # Invariant: these count each key's leases and reservations, and have no zeros.
+        self._leases: dict[bytes, int] = {}
+        self._reservations: dict[bytes, int] = {}
+        # The unsettled event with which each key last started. Only that start can be refunded.
+        self._last_started: dict[bytes, int] = {}
 
-    def __init__(self, on_end: Callable[[bytes], None]) -> None:
-        super().__init__()
-        self._on_end = on_end
-        #: The keys of the unsettled events that were delivered; b"" is no key.
-        self.owners: dict[int, bytes] = {}
-        #: The positions that were leased by another queue or leader, until `identify` has their keys.
-        self.unknown = RunSet()
-        #: Invariant: counts the leased positions that are in `owners`, and has no zeros.
-        self.by_key: dict[bytes, int] = {}
-
-    def identify(self, position: int, key: bytes) -> None:
-        """Record the key of an event that was delivered."""
-        if position not in self.owners and self.holder(position) is not None:
-            self.by_key[key] = self.by_key.get(key, 0) + 1
-        self.owners[position] = key
-        self.unknown.remove(position, position + 1)
-
-    def grant(self, start: int, stop: int, lease: Lease) -> None:
-        """Record a lease, and count its events for their keys."""
-        super().grant(start, stop, lease)
-        for position in range(start, stop):
-            if (key := self.owners.get(position)) is None:
-                self.unknown.add(position, position + 1)
-            else:
-                self.by_key[key] = self.by_key.get(key, 0) + 1
-
-    def _uncount(self, start: int, stop: int, lease: Lease) -> None:
-        super()._uncount(start, stop, lease)
-        for key in map(self.owners.get, range(start, stop)):
-            if key is not None:
-                if left := self.by_key.pop(key) - 1:
-                    self.by_key[key] = left
-                self._on_end(key)
-
-
-class Pacer:
-    """Spaces the deliveries of each key evenly. Only a key that was put to sleep has a timer."""
-
-    __slots__ = ("_asleep", "_interval_ms", "_next_ms", "_shift_ms", "_timers")
-
-    def __init__(self, rate: float | None) -> None:
-        self._interval_ms = 1000 / rate if rate else 0.0
-        # When each key may be served again, in the order of their last deliveries.
-        self._next_ms: OrderedDict[bytes, float] = OrderedDict()
-        # Invariant: a heap with one entry for each key in `_asleep`.
-        self._timers: list[tuple[float, bytes]] = []
-        self._asleep: set[bytes] = set()
-        # Turns the clock's time into that of these tables, which is small, so floats are precise.
-        self._shift_ms = 0
+    def set_limits(self, limits: KeyLimits) -> None:
+        """Change the limits, and free all keys so that they are judged anew."""
+        self.limits = limits
+        self.pacer.set_rate(limits.rate)
+        for key in list(self.held):
+            self._free(key)
 
     def allows(self, key: bytes, now_ms: int) -> bool:
-        """Tell whether a key may have a delivery."""
-        return self._next_ms.get(key, -math.inf) <= now_ms + self._shift_ms
+        """Tell whether a key may be sent an event."""
+        limit = self.limits.concurrency
+        has_slot = limit is None or self._leases.get(key, 0) < limit
+        return has_slot and self.pacer.allows(key, now_ms, self._reservations.get(key, 0))
 
-    def spend(self, key: bytes, now_ms: int) -> None:
-        """Record a delivery. A key saves up its rate for BURST_MS, so late timers cost it none."""
-        if not self._interval_ms:
-            return
-        if not self._next_ms:
-            self._shift_ms = -now_ms
-        now_ms += self._shift_ms
-        from_ms = self._next_ms.pop(key, -math.inf)
-        if from_ms < now_ms - BURST_MS:
-            from_ms = now_ms - BURST_MS // self._interval_ms * self._interval_ms
-        self._next_ms[key] = from_ms + self._interval_ms
-        for _ in range(2):  # More than a delivery adds, so that idle keys are forgotten.
-            oldest_ms = next(iter(self._next_ms.values()))
-            if oldest_ms < now_ms - BURST_MS or len(self._next_ms) > PACED_MAX:
-                self._next_ms.popitem(last=False)
+    def hold(self, key: bytes, now_ms: int) -> None:
+        """Hold a key that may not be sent an event now."""
+        self.held[key] = None
+        self.pacer.sleep(key, now_ms, self._reservations.get(key, 0))
 
-    def refund(self, key: bytes, now_ms: int) -> None:
-        """Undo a `spend` that was just made."""
-        if key in self._next_ms:
-            earlier_ms = self._next_ms[key] - self._interval_ms
-            self._next_ms[key] = min(earlier_ms, now_ms + self._shift_ms)
+    def end_sleeps(self, now_ms: int) -> None:
+        """Free the keys that have waited long enough for their rate."""
+        for key in self.pacer.woken(now_ms):
+            self._free(key)
 
-    def sleep(self, key: bytes) -> None:
-        """Have `woken` return a key that is not allowed now, by the time that it is."""
-        if key not in self._asleep:
-            self._asleep.add(key)
-            heapq.heappush(self._timers, (self._next_ms[key], key))
+    def count(self, position: int, key: bytes) -> None:
+        """Count an event's lease for its key, unless it is counted already."""
+        if position not in self._keys:
+            self._keys[position] = key
+            _add(self._leases, key, 1)
 
-    def woken(self, now_ms: int) -> list[bytes]:
-        """Return the next keys whose sleep is over."""
-        keys: list[bytes] = []
-        timers = self._timers
-        while timers and timers[0][0] <= now_ms + self._shift_ms and len(keys) < _WAKE_STEP:
-            keys.append(heapq.heappop(timers)[1])
-        self._asleep.difference_update(keys)
-        return keys
+    def send(self, position: int, key: bytes) -> None:
+        """Count a new lease, and reserve its start."""
+        self.count(position, key)
+        self.forget(position, key)
+        if self.limits.rate is not None:
+            self.unstarted[position] = True
+            _add(self._reservations, key, 1)
 
-    def next_wake_ms(self) -> int | None:
-        """Return when the next sleep is over."""
-        return math.ceil(self._timers[0][0]) - self._shift_ms if self._timers else None
+    def may_start(self, position: int, now_ms: int) -> bool:
+        """Tell whether the rate allows an unstarted event to start."""
+        return self.pacer.allows(self._keys[position], now_ms)
 
-    def set_back(self, by_ms: int) -> None:
-        """Keep the remaining waits as they are, after the clock jumped back."""
-        self._shift_ms += by_ms
+    def start(self, position: int, now_ms: int) -> None:
+        """Charge an unstarted event to its key's rate."""
+        key = self._keys[position]
+        self.pacer.spend(key, now_ms)
+        self._last_started[key] = position
+        self._end_reservation(position, key)
+
+    def refund(self, position: int, key: bytes) -> None:
+        """Undo `start` for an event that has come back unhandled, unless its key has started since."""
+        if self._last_started.get(key) == position:
+            del self._last_started[key]
+            self.pacer.refund(key)
+
+    def forget(self, position: int, key: bytes) -> None:
+        """Make an event's start final."""
+        if self._last_started.get(key) == position:
+            del self._last_started[key]
+
+    def waive(self, positions: Iterable[int]) -> None:
+        """Let their keys go on without some events, which then start only if the rate allows it."""
+        for position in positions:
+            if self.unstarted.get(position):
+                self._end_reservation(position, self._keys[position])
+                self.unstarted[position] = False
+
+    def end(self, start: int, stop: int) -> None:
+        """Stop counting the leases on the events numbered `[start, stop)`."""
+        for position in within(self._keys, start, stop):
+            key = self._keys.pop(position)
+            _add(self._leases, key, -1)
+            self._end_reservation(position, key)
+
+    def _end_reservation(self, position: int, key: bytes) -> None:
+        if self.unstarted.pop(position, False):
+            _add(self._reservations, key, -1)
+        self._free(key)
+
+    def _free(self, key: bytes) -> None:
+        if key in self.held:
+            del self.held[key]
+            self._on_free(key)
+
+
+def _add(counts: dict[bytes, int], key: bytes, change: int) -> None:
+    if count := counts.pop(key, 0) + change:
+        counts[key] = count

@@ -1,13 +1,14 @@
 """The events that wait for their first delivery, by key, in memory that no backlog can fill.
 
-A key's *line* lists only its first positions. Of the rest, its *tail*, just the range is kept, and is
-read again when the line runs low. Keys whose tails overlap share those reads.
+A key's *line* lists only its first runs of consecutive positions. Of the rest, its *tail*, just the
+range is kept, and is read again when the line runs low. Keys whose tails overlap share those reads.
 """
 
 from __future__ import annotations
 
-from array import array
-from bisect import bisect_left
+import struct
+from bisect import bisect_right
+from itertools import groupby
 from typing import TYPE_CHECKING, Final
 
 from chronosdb.sched.look_ahead import READ_STEP
@@ -15,24 +16,43 @@ from chronosdb.sched.look_ahead import READ_STEP
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
-    from chronosdb.sched.runs import RunSet
+    from chronosdb.sched.runs import Run, RunSet
 
-#: The lines share this many positions equally, within the bounds for one line.
-LISTED: Final = 1_048_576
+#: The lines share this many runs equally, within the bounds for one line.
+LISTED: Final = 524_288
 LINE_MAX: Final = 8192
 _LINE_MIN: Final = 4
+_RUN: Final = struct.Struct("qq")
 
 
 class _Line:
-    """One key's positions in ascending order, and its tail `[start, stop)`, which may be empty."""
+    """One key's packed runs in ascending order, and its tail `[start, stop)`, which may be empty."""
 
-    __slots__ = ("is_refilling", "positions", "start", "stop")
+    __slots__ = ("is_refilling", "runs", "start", "stop")
 
     def __init__(self) -> None:
-        self.positions = array("q")
+        self.runs = bytearray()
         self.start = 0
         self.stop = 0
         self.is_refilling = False
+
+    def append(self, start: int, stop: int) -> None:
+        """List a run that follows all others."""
+        last = len(self.runs) - _RUN.size
+        if self.runs and (run := _RUN.unpack_from(self.runs, last))[1] == start:
+            _RUN.pack_into(self.runs, last, run[0], stop)
+        else:
+            self.runs += _RUN.pack(start, stop)
+
+    def insert(self, position: int) -> None:
+        """List a position in its place, unless it is listed."""
+        runs = self.runs
+        places = range(0, len(runs), _RUN.size)
+        at = _RUN.size * bisect_right(places, position, key=lambda i: _RUN.unpack_from(runs, i)[0])
+        if at and (before := _RUN.unpack_from(runs, at - _RUN.size))[1] >= position:
+            _RUN.pack_into(runs, at - _RUN.size, before[0], max(before[1], position + 1))
+        else:
+            runs[at:at] = _RUN.pack(position, position + 1)
 
 
 class KeyLines:
@@ -57,42 +77,40 @@ class KeyLines:
 
     def extend(self, start: int, keys: Sequence[bytes]) -> None:
         """Add consecutive events, which follow all earlier ones."""
-        size = self._size()
-        for position, key in enumerate(keys, start):
+        nbytes = self._line_bytes()
+        for key, same in groupby(keys):
+            stop = start + len(list(same))
             if (line := self._lines.get(key)) is None:
                 line = self._lines[key] = _Line()
             if line.start < line.stop:
-                line.stop = position + 1
-            elif len(line.positions) < size:
-                line.positions.append(position)
+                line.stop = stop
+            elif len(line.runs) < nbytes:
+                line.append(start, stop)
             else:
-                line.start = position
-                line.stop = position + 1
+                line.start, line.stop = start, stop
+            start = stop
 
     def put_back(self, key: bytes, position: int) -> None:
         """List an event again, in its place."""
         line = self._lines.setdefault(key, _Line())
         if not line.start <= position < line.stop:
-            index = bisect_left(line.positions, position)
-            if position not in line.positions[index : index + 1]:
-                line.positions.insert(index, position)
+            line.insert(position)
 
-    def first(self, key: bytes, taken: RunSet) -> int | None:
-        """Return a key's first listed position that is not `taken`, and drop those before it."""
+    def first(self, key: bytes, taken: RunSet) -> Run | None:
+        """Return a key's first listed events that are not `taken`, and drop the runs before them."""
         if (line := self._lines.get(key)) is None:
             return None
-        positions = line.positions
-        count = 0
-        while count < len(positions) and positions[count] in taken:
-            count += 1
-        del positions[:count]
+        runs = line.runs
+        gap = None
+        while runs and (gap := taken.next_gap(*_RUN.unpack_from(runs))) is None:
+            del runs[: _RUN.size]
         if line.start >= line.stop:
-            if not positions:
+            if gap is None:
                 del self._lines[key]
-        elif not line.is_refilling and len(positions) <= self._size() // 2:
+        elif not line.is_refilling and len(runs) <= self._line_bytes() // 2:
             line.is_refilling = True
             self._refills.setdefault(line.start - line.start % READ_STEP, set()).add(key)
-        return positions[0] if positions else None
+        return gap
 
     def wanted(self) -> int | None:
         """Return the position from which `refill` needs keys. It stays the same until then."""
@@ -128,18 +146,18 @@ class KeyLines:
     ) -> list[bytes]:
         """Extend the `refilling` lines. Those that are done leave, and others join at their tails."""
         changed: dict[bytes, None] = {}
-        size = self._size()
+        nbytes = self._line_bytes()
         for position, key in enumerate(keys, start):
             line = self._lines.get(key)
             if line is None or not line.start <= position < line.stop:
                 continue
             if key not in refilling and (line.is_refilling or position > line.start):
                 continue
-            has_room = len(line.positions) < size
+            has_room = len(line.runs) < nbytes
             if has_room:
                 changed[key] = None
                 if position not in taken:
-                    line.positions.append(position)
+                    line.append(position, position + 1)
             line.start = position + has_room
             line.is_refilling = has_room and line.start < line.stop
             if line.is_refilling:
@@ -148,5 +166,5 @@ class KeyLines:
                 refilling.discard(key)
         return list(changed)
 
-    def _size(self) -> int:
-        return min(LINE_MAX, max(_LINE_MIN, LISTED // (len(self._lines) + 1)))
+    def _line_bytes(self) -> int:
+        return _RUN.size * min(LINE_MAX, max(_LINE_MIN, LISTED // (len(self._lines) + 1)))

@@ -18,6 +18,8 @@ from chronosdb.sched.heap import LazyHeap
 from chronosdb.sched.runs import RunMap, RunSet
 
 if TYPE_CHECKING:
+    from collections.abc import Callable
+
     from chronosdb.sched.runs import Run
 
 #: Ending a lease takes about as long as failing this many of its events.
@@ -69,9 +71,22 @@ class _Deadline:
 class LeaseTable:
     """Tracks which consumer holds each in-flight event, for one group in one partition."""
 
-    __slots__ = ("_deadlines", "_earliest", "_granted", "_in_flight", "_leases", "count")
+    __slots__ = (
+        "_deadlines",
+        "_earliest",
+        "_granted",
+        "_in_flight",
+        "_leases",
+        "count",
+        "on_end",
+        "on_member_freed",
+    )
 
     def __init__(self) -> None:
+        #: Called when a lease ends, however that is: with its member, and then with its range.
+        #: Other partitions that wait for the member thus get their turn before this one.
+        self.on_member_freed: Callable[[int], None] | None = None
+        self.on_end: Callable[[int, int], None] | None = None
         # Invariant: runs are disjoint: no position ever has two holders.
         self._leases: RunMap[Lease] = RunMap()
         # Invariant: positions held by each member, no zeros.
@@ -195,7 +210,7 @@ class LeaseTable:
         for piece in [piece for piece in self._leases if piece[2].deadline_ms > latest_ms]:
             lease = piece[2]
             earlier = lease._replace(deadline_ms=lease.deadline_ms - by_ms)
-            self.grant(*self._end(piece), earlier)
+            self._replace(piece, earlier)
 
     def postpone(self, deadline_ms: int) -> None:
         """Let no lease end before `deadline_ms`."""
@@ -240,15 +255,20 @@ class LeaseTable:
         lease = piece[2]
         advanced = lease._replace(deadline_ms=max(lease.deadline_ms, deadline_ms), stage=stage)
         if advanced != lease:
-            self.grant(*self._end(piece), advanced)
+            self._replace(piece, advanced)
 
-    def _end(self, piece: Piece) -> Run:
+    def _replace(self, piece: Piece, lease: Lease) -> None:
+        """Change the terms of a lease, which does not end it."""
         start, stop, _ = piece
         self._leases.cut(start, stop)
-        self._uncount(*piece)
-        return start, stop
+        self._uncount(*piece, has_ended=False)
+        self.grant(start, stop, lease)
 
-    def _uncount(self, start: int, stop: int, lease: Lease) -> None:
+    def _end(self, piece: Piece) -> None:
+        self._leases.cut(piece[0], piece[1])
+        self._uncount(*piece)
+
+    def _uncount(self, start: int, stop: int, lease: Lease, *, has_ended: bool = True) -> None:
         left = self._in_flight[lease.member] - (stop - start)
         self.count -= stop - start
         if left:
@@ -261,3 +281,7 @@ class LeaseTable:
         if not deadline.positions:
             del self._deadlines[lease.deadline_ms]
             self._earliest.discard(lease.deadline_ms)
+        if self.on_member_freed is not None and has_ended:
+            self.on_member_freed(lease.member)
+        if self.on_end is not None and has_ended:
+            self.on_end(start, stop)

@@ -10,7 +10,6 @@ import hashlib
 from abc import ABC, abstractmethod
 from typing import TYPE_CHECKING, Final
 
-from chronosdb.sched.cursor import POSITION_MAX
 from chronosdb.sched.group import GroupQueue
 
 if TYPE_CHECKING:
@@ -42,19 +41,6 @@ class LookAheadQueue(GroupQueue, ABC):
         # Invariant: each unsettled position below this was passed to `_add_run`.
         self._scanned = cursor.low
 
-    def adopt(self, other: GroupQueue) -> None:
-        """Continue in the place of another look-ahead queue with the same cursor.
-
-        Call this before any other use. The leases and retries stay, and the keys are read anew.
-        """
-        on_due = self._retries.on_due
-        for name in GroupQueue.__slots__:
-            if name != "_leases":
-                setattr(self, name, getattr(other, name))
-        self._retries.on_due = on_due
-        for piece in other.leases(0, POSITION_MAX):
-            self._leases.grant(*piece)
-
     def is_exhausted(self, end: int) -> bool:
         """Tell whether the memory limit hides some of the events below `end` from the queue."""
         return not self._room() and self._cursor.next_unsettled(self._scanned) < end
@@ -77,9 +63,12 @@ class LookAheadQueue(GroupQueue, ABC):
 
     def revive(self, saved: RetryTable, now_ms: int) -> None:
         """Return all events that were set aside, by reading the keys anew."""
+        self._read_anew()
+        super().revive(saved, now_ms)
+
+    def _read_anew(self) -> None:
         self._scanned = self._cursor.low
         self._forget_waiting()
-        super().revive(saved, now_ms)
 
     @abstractmethod
     def _forget_waiting(self) -> None:

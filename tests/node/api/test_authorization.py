@@ -96,6 +96,7 @@ REQUESTS = [
     ),
     (m.PauseGroup(0, "idle", "g", ""), "administer group idle g"),
     (m.ResumeGroup(0, "idle", "g"), "administer group idle g"),
+    (m.EvictMember(0, "idle", "g", "x"), "administer group idle g"),
     (m.UpdateGroup(0, "idle", "g", {"rate": 1}, []), "administer group idle g"),
     (
         m.CreateWebhook(0, "idle", "g", m.WebhookSettings("http://a"), None, "latest", bytes(16)),
@@ -176,16 +177,16 @@ class HideSecrets(Policy):
 def test_every_public_session_method_is_a_declared_operation():
     public = {name for name in dir(Session) if not name.startswith("_")}
     awaitable_wrappers = {"subscribe", "ack", "nack"}
-    assert public - awaitable_wrappers - {"wake", "close", "stall_limits", "on_leader"} == set(
-        METHODS
-    )
+    for_connections = {"wake", "close", "stall_limits", "set_silent", "blocks_partitions"}
+    assert public - awaitable_wrappers - for_connections - {"on_leader"} == set(METHODS)
 
 
 def test_every_client_message_has_an_operation_and_a_row_here():
     messages = set(get_args(m.ClientMessage)) - {m.Hello, m.Ping, m.Pong, m.Closing}
     schemas = {operation.schema for operation in OPERATIONS.values()}
     assert {one for one in schemas if one.__module__.startswith("chronosdb.wire")} == messages
-    without_response = {m.Credit, m.Idle, m.Buffered, m.HeldLeases, m.ReplayCredit, m.ReplayEnd}
+    without_response = {m.Credit, m.Idle, m.Buffered, m.HeldLeases, m.Starting}
+    without_response |= {m.ReplayCredit, m.ReplayEnd}
     assert {type(request) for request, _ in REQUESTS} == messages - without_response
 
 

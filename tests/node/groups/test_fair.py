@@ -67,7 +67,7 @@ async def test_a_fair_group_retries_and_can_be_pulled(node, client):
 @pytest.mark.parametrize("mode", ["keyed", "fair"])
 async def test_status_reports_an_exhausted_look_ahead_until_it_has_room(clock, monkeypatch, mode):
     monkeypatch.setattr(keyed, "BLOCKED_MAX", 100)
-    monkeypatch.setattr(fair, "RUNS_MAX", 1024)
+    monkeypatch.setattr(fair, "KEYS_MAX", 1024)
 
     async def status():
         await trio.sleep(1.1)

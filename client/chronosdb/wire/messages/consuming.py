@@ -61,6 +61,10 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     With `resumes` and a `member`, it answers `AskLeases`, and so keeps its leases through a change
     of leader or a reconnect. `holds_nothing` saves the wait for that answer: the member has neither
     events nor unconfirmed acks.
+
+    `slots` is the number of events that the client works on at once, or 0 if it does not say. A fair
+    or rate-limited group sends it only what it can start soon. It must then send `Starting`, and
+    obey `TakenBack`. Nodes below feature level 5 ignore this.
     """
 
     subscription: SubscriptionId
@@ -78,6 +82,7 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     inquiries: bool = False
     resumes: bool = False
     holds_nothing: bool = False
+    slots: Credits | None = None
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):
@@ -213,10 +218,11 @@ class Release(Request[Done], frozen=True, array_like=True, tag=120):
 
 
 class DeliverSuspects(Deliver, frozen=True, array_like=True, tag=121):
-    """A `Deliver` with events that may have crashed a consumer, for cooperative clients only.
+    """A `Deliver` with events that need precautions, for cooperative clients only.
 
     `suspicion` has one byte per event: 0 for an ordinary event, 1 if the client must `Claim` it
     before starting it, and 2 if the client must also run it alone. It may be empty if all are 0.
+    An event needs a claim if it may have crashed a consumer, or if its key has a rate.
 
     This message also replaces `Deliver` when `since_ms` is not a time. `reset_ms` then has the time
     of the group's creation or last reset.
@@ -320,3 +326,30 @@ class HeldLeases(Message, frozen=True, array_like=True, tag=491):
     running: memoryview
     finished: memoryview
     more: bool = False
+
+
+class Starting(Message, frozen=True, array_like=True, tag=540):
+    """Announce which events a client with `slots` may start. There is no response.
+
+    Its events are numbered from 0 in the order in which they were sent to the subscription. It has
+    started or given up those below `started`, and starts none from `announced` on. The latter can
+    decrease. `confirms` is the answer to `TakenBack`.
+    """
+
+    sender = "client"
+    level = 5
+
+    subscription: SubscriptionId
+    started: Count
+    announced: Count
+    confirms: bool = False
+
+
+class TakenBack(Message, frozen=True, array_like=True, tag=541):
+    """Tell a client that was silent that its leases have ended from the event numbered `first` on.
+
+    It must neither start nor release those events, and is sent no more until it `confirms` that.
+    """
+
+    subscription: SubscriptionId
+    first: Count

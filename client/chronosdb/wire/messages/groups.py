@@ -7,7 +7,7 @@ from typing import Annotated
 from msgspec import Meta, Struct, field
 
 from chronosdb.wire.choices import GroupMode
-from chronosdb.wire.limits import MAX_PAUSE_REASON_CHARS
+from chronosdb.wire.limits import MAX_MEMBER_CHARS, MAX_PAUSE_REASON_CHARS
 from chronosdb.wire.messages.base import Answer, Millis, Name, Request
 from chronosdb.wire.messages.connection import Done
 
@@ -254,3 +254,14 @@ class UpdateGroup(Request[ControlsReply], frozen=True, array_like=True, tag=364)
     group: Name
     settings: dict[str, int | float]
     reset: list[str]
+
+
+class EvictMember(Request[Done], frozen=True, array_like=True, tag=542):
+    """Close the connections of a group's member, so that its events go to the other members."""
+
+    level = 5
+    feature = "evicting a member"
+
+    topic: Name
+    group: Name
+    member: Annotated[str, Meta(min_length=1, max_length=MAX_MEMBER_CHARS)]

@@ -36,6 +36,8 @@ class Sink:
     has_capacity: Callable[[], bool]
     #: Starts a background task.
     spawn: Callable[[Work], None]
+    #: Called when `Session.stall_limits` may have changed.
+    review_silence: Callable[[], None] | None = None
 
 
 class BaseSession:
@@ -90,6 +92,26 @@ class BaseSession:
             return None
         ack_timeout_ms = min(one.ack_timeout_ms for one in members)
         return max(one.stall_ms for one in members) / 1000, ack_timeout_ms / 1000
+
+    def set_silent(self, since_s: float | None) -> None:
+        """Record since when the client has been silent, and take back what it has not started.
+
+        None means that it has been heard again.
+        """
+        silent = self._backend.consumers.silent
+        for member in self._subscriptions.values():
+            member.silent_since_s = since_s
+            if since_s is None:
+                silent.pop(member, None)
+            elif not member.gone:
+                silent[member] = None
+                member.take_back()
+
+    def blocks_partitions(self) -> bool:
+        """Tell whether the client owns partitions of an ordered group, and holds no events."""
+        members = self._subscriptions.values()
+        owns = any(one.mode == "ordered" and one.partitions for one in members)
+        return owns and not any(map(self._backend.consumers.count_leases, members))
 
     def close(self) -> None:
         """End all subscriptions and replays. Leased events become available to other consumers."""

@@ -65,6 +65,7 @@ from chronosdb.node.health.late_node import late_node
 from chronosdb.node.health.look_ahead import look_ahead_problems
 from chronosdb.node.health.overview import Overview
 from chronosdb.node.health.report import problem_metric
+from chronosdb.node.health.silent_members import silent_member_notices
 from chronosdb.node.health.storage import waiting_metric
 from chronosdb.node.monitoring import log_output
 from chronosdb.node.monitoring.history import Histories
@@ -251,6 +252,7 @@ class Node:
         scheduler, overview = backend.schedules.scheduler, backend.admin.overview
         scrubber = self._scrubber(mode, overview)
         self._add_checks(overview, identity, broker, load)
+        overview.add_check(partial(silent_member_notices, backend.consumers))
         upkeep = self._partition_upkeep(mode, backend, opener, server)
         async with trio.open_nursery() as nursery:
             for task in (self.service.run, *upkeep, backend.coordinator.run):

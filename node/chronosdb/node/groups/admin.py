@@ -25,11 +25,12 @@ from msgspec.structs import replace
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.groups import merge
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.controls import controls_of
+from chronosdb.node.groups.controls import controls_of, with_queue_limits
 from chronosdb.node.groups.kafka.coordinator import Coordinator
 from chronosdb.node.groups.kafka.values import MODE as KAFKA_MODE
 from chronosdb.node.groups.leaders import request_leaders
 from chronosdb.node.groups.local import LocalGroups
+from chronosdb.node.groups.priority_topics import queue_topic
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.peers import fanout_messages as f
 from chronosdb.node.peers.fanout import Fanout
@@ -76,6 +77,7 @@ class GroupAdmin:
         fanout.serve(f.UnlockGroup, self._serve_unlock)
         fanout.serve(f.ResetCursors, self._serve_reset)
         fanout.serve(f.EndGroup, self._serve_end)
+        fanout.serve(m.EvictMember, self._serve_evict)
 
     async def summaries(self, topic: str) -> list[m.GroupSummary]:
         """List a topic's consumer groups with their members and lag, sorted by name.
@@ -88,7 +90,8 @@ class GroupAdmin:
         await self._broker.lookup(lambda: self._broker.topic(topic))
         parts = await self._collect(f.ListGroupParts(topic), f.GroupParts)
         partitions = self._broker.topic(topic).partitions
-        return merge.summaries(self._broker.groups(topic), partitions, parts.values())
+        groups = [self._in_force(info) for info in self._broker.groups(topic)]
+        return merge.summaries(groups, partitions, parts.values())
 
     async def describe(self, topic: str, name: str) -> m.GroupInfo:
         """Describe a group. Partitions with no reachable leader are listed as unknown.
@@ -97,13 +100,20 @@ class GroupAdmin:
             NotFound: no such topic or group.
             ChronosError: no node could describe it, for example because of a corrupt record.
         """
-        info = await self._lookup(topic, name)
+        info = self._in_force(await self._lookup(topic, name))
         replies = await self._collect(m.DescribeGroup(f.NO_REQUEST, topic, name), m.GroupReply)
         parts = {node: reply.group for node, reply in replies.items()}
         if self._fanout.standalone:  # Keep the member ids, which merging would renumber.
             part, controls = parts[self._fanout.me], controls_of(info)
             return replace(part, mode=info.mode, created_ms=info.created_ms, controls=controls)
         return merge.group(info, self._broker.topic(topic).partitions, parts)
+
+    def _in_force(self, info: GroupInfo) -> GroupInfo:
+        """Return a group with the limits that it has from its queue, if it is a priority of one."""
+        with suppress(NotFound):
+            queue = self._broker.group(queue_topic(info.topic, info.group), info.group)
+            return with_queue_limits(info, queue)
+        return info
 
     async def reset(
         self, topic: str, name: str, to: str | int, *, dry_run: bool, force: bool
@@ -130,6 +140,29 @@ class GroupAdmin:
         """
         await self._lookup(topic, name)
         await self._broker.run_shielded(partial(self._delete, topic, name))
+
+    async def evict(self, topic: str, name: str, member: str) -> None:
+        """Disconnect a member from every reachable node, so that its events go to other members.
+
+        Raises:
+            NotFound: no such topic, group or member.
+        """
+        await self._lookup(topic, name)
+        request = m.EvictMember(f.NO_REQUEST, topic, name, member)
+        replies = (await self._fanout.request_all(request, m.Done)).values()
+        errors = [reply for reply in replies if isinstance(reply, ChronosError)]
+        if errors and len(errors) == len(replies):
+            raise next((error for error in errors if not isinstance(error, NotFound)), errors[0])
+        logger.info("member %r was evicted from group %s of topic %s", member, name, topic)
+
+    async def _serve_evict(self, _peer: str, request: m.EvictMember) -> m.Done:
+        await trio.lowlevel.checkpoint()
+        if not self._consumers.evict(request.topic, request.group, request.member):
+            raise NotFound(
+                f"group {request.group!r} has no connected member {request.member!r}; `chronos group show"
+                f" {request.topic} {request.group}` lists the names"
+            )
+        return m.Done(f.NO_REQUEST)
 
     async def delete_topic(self, topic: str, *, despite_kafka: bool = False) -> None:
         """Delete a topic with its groups and events.

@@ -76,7 +76,13 @@ class Consumers:
     """The consumer groups that have members connected to this node."""
 
     def __init__(self, broker: Broker, owners: Owners, grace_ms: int) -> None:
-        self.grace_rules = GraceRules(grace_ms, lambda: broker.feature_level >= FeatureLevel.V4)
+        self.grace_rules = GraceRules(
+            grace_ms,
+            is_enabled=lambda: broker.feature_level >= FeatureLevel.V4,
+            keeps_rates=lambda: broker.feature_level >= FeatureLevel.V5,
+        )
+        #: The members that have left the node's pings unanswered, as an ordered set.
+        self.silent: dict[Subscription, None] = {}
         self._broker = broker
         self._owners = owners
         #: Invariant: every group has members.
@@ -266,6 +272,7 @@ class Consumers:
         left: dict[GroupKey, list[Subscription]] = {}
         for member in members:
             member.gone = True
+            self.silent.pop(member, None)
             key = (member.topic, member.group)
             group, name = self._groups.get(key), self._owners.name(member)
             if group is not None and group.members.get(name) is member:
@@ -278,6 +285,23 @@ class Consumers:
                 partition.release_member(member.group, member, orderly=orderly)
             if not group.members:
                 self._drop(key)
+
+    def count_leases(self, member: Subscription) -> int:
+        """Count the events that a member holds in the partitions that this node leads."""
+        partitions = self.partitions((member.topic, member.group))
+        return sum(partition.in_flight(member.group, member) for partition in partitions)
+
+    def evict(self, topic: str, group: str, name: str) -> bool:
+        """Disconnect a member, and return whether it was connected to this node."""
+        found = [
+            member
+            for member in self.members(topic, group).values()
+            if member.member == name and not member.is_polled
+        ]
+        for member in found:
+            self.leave(member)
+            member.end(f"the member was evicted from group {group!r}")
+        return bool(found)
 
     def led(self, partition: Partition) -> None:
         """Start delivering to connected consumers from a partition that this node now leads."""

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -26,6 +27,7 @@ logger = logging.getLogger(__name__)
 
 #: The metadata holds only integers, so it stores rates multiplied by this.
 _RATE_SCALE: Final = 10**9
+_LIMITS: Final = frozenset({"rate", "concurrency"})
 #: Time allowed for creating a group in all partitions, including failovers.
 _CREATE_TIMEOUT_S: Final = 8.0
 
@@ -48,6 +50,15 @@ def controls_of(info: GroupInfo) -> GroupControls:
         key_rate=rates.get("key_rate"),
         key_concurrency=stored.get("key_concurrency"),
     )
+
+
+def with_queue_limits(info: GroupInfo, queue: GroupInfo) -> GroupInfo:
+    """Give a priority of a Celery or Django queue those of the queue's limits that it lacks."""
+    if queue is info:
+        return info
+    names = _LIMITS | KEY_CONTROLS if info.mode == "fair" else _LIMITS
+    limits = {name: value for name, value in queue.controls.items() if name in names}
+    return replace(info, controls={**limits, **info.controls})
 
 
 class ControlAdmin:

@@ -14,7 +14,7 @@ from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored import records
 from chronosdb.node.partition.stored.records import SettleReason
 from chronosdb.node.partition.views.outcomes import BLOCK, Mark, by_group
-from chronosdb.sched import LimitedQueue, RetryRows
+from chronosdb.sched import FairQueue, RetryRows
 from chronosdb.wal import OutOfRange
 from chronosdb.wire.choices import OutcomeState
 from chronosdb.wire.messages import ErrorTrace, FailedAttempt, GroupOutcome
@@ -109,7 +109,7 @@ class OutcomeReader:
         outcome = self._unsettled(group, position)
         if outcome.state != "running" and expires_ms is not None and expires_ms <= self._now_ms:
             return GroupOutcome(group, "expired")  # It is settled once a member asks for events.
-        if isinstance(queue, LimitedQueue) and outcome.state != "running":
+        if isinstance(queue, FairQueue) and outcome.state != "running":
             is_queued = not queue.leases(position, position + 1)
             return replace(outcome, key_limited=is_queued and queue.is_at_limit(key, self._now_ms))
         return outcome

@@ -7,6 +7,7 @@ group gets nothing. A quota is not stored: a new leader waits until the former s
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import count
@@ -17,7 +18,8 @@ import trio
 from chronosdb.node.broker.broker import Broker
 from chronosdb.node.broker.router import QUOTA
 from chronosdb.node.groups.consumers import Consumers
-from chronosdb.node.groups.controls import controls_of
+from chronosdb.node.groups.controls import controls_of, with_queue_limits
+from chronosdb.node.groups.priority_topics import queue_topic
 from chronosdb.node.groups.reports import GroupKey
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.delivering.gate import Gate
@@ -66,6 +68,8 @@ class Steering:
         #: The groups that have controls, as last applied, and the metadata that they came from.
         self._controlled: dict[GroupKey, GroupInfo] = {}
         self._seen: SortedMap[GroupKey, GroupInfo] = SortedMap()
+        #: The groups of each Celery or Django queue's priorities, as ordered sets.
+        self._priorities: dict[GroupKey, dict[GroupKey, None]] = {}
         self._gates: dict[GroupKey, Gate] = {}
         self._keepers: dict[str, _Keeper] = {}
         #: Numbers this node's requests, also across restarts.
@@ -105,7 +109,9 @@ class Steering:
         if groups is self._seen:
             return
         before, self._seen = self._seen, groups
-        for key, _, info in groups.changed_items(before):
+        for key in self._affected(groups.changed_items(before)):
+            if (info := groups.get(key)) is not None:
+                info = with_queue_limits(info, groups.get((queue_topic(*key), key[1]), info))
             if info is not None and (info.controls or info.paused_ms):
                 self._controlled[key] = info
             elif self._controlled.pop(key, None) is None:
@@ -113,6 +119,25 @@ class Steering:
             self._apply(key)
             if key not in self._gates and (keeper := self._keepers.get(key[0])) is not None:
                 keeper.quotas.pop(key[1], None)
+
+    def _affected(
+        self, changes: Iterable[tuple[GroupKey, GroupInfo | None, GroupInfo | None]]
+    ) -> list[GroupKey]:
+        """Return the groups that have changed, and the priorities of those that are queues."""
+        affected: dict[GroupKey, None] = {}
+        for key, _, info in changes:
+            affected[key] = None
+            affected.update(self._priorities.get(key, {}))
+            queue = queue_topic(*key), key[1]
+            if queue == key:
+                continue
+            if info is not None:
+                self._priorities.setdefault(queue, {})[key] = None
+            elif queue in self._priorities:
+                self._priorities[queue].pop(key, None)
+                if not self._priorities[queue]:
+                    del self._priorities[queue]
+        return list(affected)
 
     def _apply(self, key: GroupKey) -> None:
         info, gate = self._controlled.get(key), self._gates.get(key)

@@ -9,7 +9,10 @@ from typing import Final
 import trio
 from typing_extensions import override
 
+from chronosdb.node.groups.unstarted import Unstarted
+from chronosdb.node.partition.delivering.group import Group
 from chronosdb.node.partition.delivering.members import LeaseReport, Member
+from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.views.roster import LEGACY, entry_of
 from chronosdb.node.runtime.budget import Budget
@@ -23,6 +26,7 @@ from chronosdb.wire.messages import (
     Inquire,
     Reclaim,
     Subscribe,
+    TakenBack,
     WorkerInfo,
 )
 
@@ -31,6 +35,8 @@ _INQUIRY_S: Final = 0.5
 
 #: The frame size while the node's output budget is tight: a consumer may never read the frame.
 _SMALL_FRAME_BYTES: Final = 32 * 1024
+#: The slots that a worker is taken to have at first, if its library is too old to declare them.
+_ASSUMED_SLOTS: Final = 8
 
 
 class Subscription(Member):
@@ -41,10 +47,11 @@ class Subscription(Member):
         member_id: int,
         request: Subscribe,
         client: str,
-        send: Callable[[Deliver | Reclaim | Inquire | AskLeases | Closing], None],
+        send: Callable[[Deliver | Reclaim | Inquire | AskLeases | TakenBack | Closing], None],
         has_capacity: Callable[[], bool],
         *,
         output: Budget | None = None,
+        on_ack_timeout: Callable[[], None] | None = None,
     ) -> None:
         self.id = member_id
         #: The name that the client gave itself.
@@ -75,6 +82,14 @@ class Subscription(Member):
         #: How long the client may stall, and the ack timeout of its latest delivery, if any.
         self.stall_ms = request.stall_ms
         self.ack_timeout_ms = 0
+        self._on_ack_timeout = on_ack_timeout
+        self.slots = _slots(request)
+        #: None unless the client announces its starts.
+        self._unstarted = Unstarted(member_id, self._groups) if request.slots else None
+        #: Whether the client has yet to confirm that events were taken back.
+        self._is_taking_back = False
+        #: When the client was last heard, if it has been found to be silent since.
+        self.silent_since_s: float | None = None
         self._send = send
         self._has_capacity = has_capacity
         self._output = output or Budget()
@@ -91,7 +106,7 @@ class Subscription(Member):
         """Record that the member is in its group from now on."""
         self.joined = True
         if self._holds_nothing:
-            self.empty_at_ms = trio.current_time() * 1000
+            self.empty_at_ms = _now_ms()
 
     @override
     def holder(self, partition: int, position: int) -> WorkerInfo:
@@ -100,15 +115,21 @@ class Subscription(Member):
     @override
     def capacity(self) -> int:
         """Return how many more events the consumer may be sent; 0 while its connection is full."""
-        if self._bytes <= 0 or not self._has_capacity():
+        if self._bytes <= 0 or self._is_taking_back or not self._has_capacity():
             return 0
+        capacity = self.credits
+        if self.slots is not None and self.slots.is_enforced:
+            capacity = min(capacity, self.slots.room(_now_ms(), is_idle=self.idle))
         if self._output.used > self._output.tight:
-            return min(self.credits, self._few or 1)
-        return self.credits
+            return min(capacity, self._few or 1)
+        return capacity
 
     @override
     def begin_lease(self, ack_timeout_ms: int) -> int:
-        self.ack_timeout_ms = ack_timeout_ms
+        if ack_timeout_ms != self.ack_timeout_ms:
+            self.ack_timeout_ms = ack_timeout_ms
+            if self.stall_ms and self._on_ack_timeout is not None:
+                self._on_ack_timeout()
         # A third of a lease can pass before the client renews it.
         return max(ack_timeout_ms, min(self.stall_ms * 3 // 2, MAX_EXTEND_MS))
 
@@ -117,8 +138,36 @@ class Subscription(Member):
         self.credits -= count
         self._bytes -= (nbytes := len(message.batch))
         self._few = _SMALL_FRAME_BYTES * count // nbytes
+        if self.idle and self.slots is not None:
+            self.slots.begin_delivery(_now_ms())
+        if self._unstarted is not None:
+            self._unstarted.add(message, count)
         self.idle = False
         self._send(message)
+
+    def announce(self, started: int, announced: int, *, confirms: bool) -> None:
+        """Record which events the client may start."""
+        if self._unstarted is not None:
+            self._unstarted.announce(started, announced)
+        if confirms:
+            self._is_taking_back = False
+            self.wake()
+
+    def take_back(self) -> None:
+        """Return to the group the events that a silent client has not announced to start."""
+        if self._unstarted is None or not (leases := self._unstarted.leases()):
+            return
+        # The client may still release these events, which must not hit a new lease on them.
+        self._is_taking_back = True
+        self._send(TakenBack(self.subscription, self._unstarted.announced))
+        for group, position, attempt in leases:
+            group.put_back(self, [(position, position + 1)], attempt)
+        if self.slots is not None:
+            self.slots.slow_down()
+
+    def _groups(self) -> dict[int, Group]:
+        groups = {one.id.partition: one.opened_group(self.group) for one in self.partitions}
+        return {index: group for index, group in groups.items() if group is not None}
 
     @override
     def reclaim(self, partition: int) -> None:
@@ -183,7 +232,13 @@ class Subscription(Member):
         self.credits -= taken
         return taken
 
-    def wake(self) -> None:
-        """Tell the waiting partitions that this consumer may be able to receive events again."""
-        if self.on_ready is not None:
-            self.on_ready(self)
+
+def _slots(request: Subscribe) -> Slots | None:
+    """Return a member's slots. Of older libraries, only workers allow for stalls by default."""
+    if request.slots is None and request.cooperative and request.stall_ms:
+        return Slots(_ASSUMED_SLOTS)
+    return Slots(request.slots) if request.slots else None
+
+
+def _now_ms() -> float:
+    return trio.current_time() * 1000

@@ -192,8 +192,8 @@ class Partition:
             counters=counters,
             on_dead_letters=weakly(self._report_dead_letters),
             on_corruption=partial(step_down, replication),
+            record_bytes=max_batch_bytes,
         )
-        self._committer.on_fired = self._dispatcher.wake
         self.withdrawals = Withdrawals(env.clock, state, self._committer, self._dispatcher)
         save = self._committer.save_views
         self._indexer = upkeep(

@@ -535,6 +535,7 @@ _ROUTED: Final = (
 #: The other requests, which are sent to a node by name, and their responses.
 _NodeRequest: TypeAlias = (
     m.DescribeGroup
+    | m.EvictMember
     | m.PutSchedule
     | m.PauseSchedule
     | m.DeleteSchedule

@@ -40,6 +40,7 @@ CALLS = {
     "report_leases": ("consume session", (1, 0, 1, memoryview(b""), memoryview(b""))),
     "list_last_letters": ("read topic", (ListLastLetters("t", 0, None, 1),)),
     "history": ("describe cluster", ()),
+    "announce_starts": ("consume session", (1, 0, 0)),
     "report_idle": ("consume session", (1,)),
     "grant_replay_credit": ("read session", (1, 1)),
     "end_replay": ("read session", (1,)),

@@ -71,6 +71,7 @@ NEEDS = {
     "rotate_webhook": ("administer group, consume group", None),
     "delete_webhook": ("administer group", None),
     "reset_group": ("administer group", {"to": "latest"}),
+    "evict_member": ("administer group", {"member": "x"}),
     "delete_group": ("administer group", None),
     "list_dead_letters": ("read topic", None),
     "list_causes": ("read topic", None),

@@ -12,8 +12,10 @@ from chronosdb.node.api.operation import operation
 from chronosdb.node.api.resources import on_group, on_topic
 from chronosdb.node.broker.router import SCAN
 from chronosdb.node.groups import dead_letters
+from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.peers.fanout_messages import ListLastLetters
+from chronosdb.raft import FeatureLevel
 from chronosdb.wire import messages as m
 from chronosdb.wire.letters import SUFFIX, dead_letter_topic
 from chronosdb.wire.messages.dead_letters import LetterRange
@@ -92,6 +94,12 @@ class GroupOperations(BaseSession):
         return list(
             await self._backend.groups.reset(topic, group, to, dry_run=dry_run, force=force)
         )
+
+    @operation(Action.ADMINISTER, on_group, m.EvictMember)
+    async def evict_member(self, topic: str, group: str, member: str) -> None:
+        """Disconnect a member, so that its events go to the other members."""
+        require_level(self._backend.metadata.view, FeatureLevel.V5, m.EvictMember.feature)
+        await self._backend.groups.evict(topic, group, member)
 
     @operation(Action.ADMINISTER, on_group, m.DeleteGroup)
     async def delete_group(self, topic: str, group: str) -> None:

@@ -99,6 +99,7 @@ class SubscriptionOperations(BaseSession):
             sink.send,
             sink.has_capacity,
             output=self.output,
+            on_ack_timeout=sink.review_silence,
         )
         topic = self._backend.metadata.view.topics.get(request.topic)
         self._tally.add(member.id, 1 if topic is None else topic.partitions)
@@ -226,6 +227,14 @@ class SubscriptionOperations(BaseSession):
         if (member := self._subscriptions.get(subscription)) is not None:
             member.idle = True
             member.wake()
+
+    @operation(Action.CONSUME, on_session, m.Starting)
+    def announce_starts(
+        self, subscription: int, started: int, announced: int, *, confirms: bool = False
+    ) -> None:
+        """Record which events a subscription may start. Do nothing if it has ended."""
+        if (member := self._subscriptions.get(subscription)) is not None:
+            member.announce(started, announced, confirms=confirms)
 
     @operation(Action.CONSUME, on_session, m.Buffered)
     def report_buffered(self, subscription: int, serial: int, runs: memoryview) -> None:

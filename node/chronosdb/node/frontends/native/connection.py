@@ -92,7 +92,7 @@ class Connection:
         self._requests = Requests(
             service,
             welcome,
-            Sink(self._send, self._outbox.has_capacity, self._spawn),
+            Sink(self._send, self._outbox.has_capacity, self._spawn, self._review_silence),
             stream,
         )
         self._nursery: trio.Nursery | None = None
@@ -104,6 +104,11 @@ class Connection:
         self._waiting_since_s: float | None = None
         #: When the incomplete frame started, or the last ping during it; None between frames.
         self._partial_since_s: float | None = None
+        #: Ends the sleep of `_watch_idle`.
+        self._watching = trio.CancelScope()
+        #: When a client that may stall was first pinged in its present silence.
+        self._probed_s: float | None = None
+        self._is_silent = False
         #: The work that the reading task must finish before the next message is handled.
         self._next: Work | None = None
 
@@ -193,6 +198,10 @@ class Connection:
         self._waiting_since_s = None
         if self._outbox.held:
             self._outbox.held = False
+            self._probed_s = None
+            if self._is_silent:
+                self._is_silent = False
+                self._requests.session.set_silent(None)
             self._requests.session.wake()
         self._protocol.receive_data(data)
         self._next = self._handle_buffered()
@@ -228,18 +237,19 @@ class Connection:
         """
         while True:
             limits = self._requests.session.stall_limits()
-            if limits is None or (host_answers := self._stream.host_answers()) is None:
-                check_at_s = self._check_idle()
-            else:
-                check_at_s = self._check_stalled(*limits, host_answers=host_answers)
+            check_at_s = self._check_idle() if limits is None else self._check_stalled(*limits)
             if check_at_s is None:
                 reading.cancel()
                 return
-            await trio.sleep_until(check_at_s)
+            with trio.CancelScope(deadline=check_at_s) as self._watching:
+                await trio.sleep_forever()
             # If the process was paused, let the reader see the data that arrived meanwhile.
             # That takes one turn of the event loop to receive it, and one to handle it.
             await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint()
+
+    def _review_silence(self) -> None:
+        self._watching.cancel()
 
     def _check_idle(self) -> float | None:
         """Return when to check again, or None if the client has been silent for too long."""
@@ -250,18 +260,32 @@ class Connection:
             self._probe()
         return until_s if now_s < until_s else None
 
-    def _check_stalled(self, stall_s: float, ack_s: float, *, host_answers: bool) -> float | None:
+    def _check_stalled(self, stall_s: float, ack_s: float) -> float | None:
         """Check a client whose leases outlast a stall. Its host must still answer pings.
 
         The events of a host that is down thus move after about one ack timeout, as others' do.
+        So do the events that a silent client has not started.
         """
         now_s, idle_s = trio.current_time(), self._options.idle_timeout_s
         since_s = self._deadline_s() - idle_s
         probe_s = min(max(ack_s / 2, _PROBE_MIN_S), _PAUSE_AFTER_S, idle_s / 2)
         if now_s < since_s + probe_s:
             return since_s + probe_s
-        if now_s >= since_s + max(stall_s, idle_s) or (self._outbox.held and not host_answers):
+        host_answers = self._stream.host_answers()
+        # Without a way to tell a stalled process from a host that is down, no stall is allowed for.
+        if now_s >= since_s + (idle_s if host_answers is None else max(stall_s, idle_s)):
             return None
+        if self._probed_s is None:
+            self._probed_s = now_s
+        elif now_s < self._probed_s + probe_s:
+            return self._probed_s + probe_s
+        elif host_answers is False:
+            return None
+        elif not self._is_silent:
+            self._is_silent = True
+            self._requests.session.set_silent(since_s)
+            if self._requests.session.blocks_partitions():
+                return None
         self._probe()
         return now_s + probe_s
 

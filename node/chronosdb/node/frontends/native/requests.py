@@ -78,6 +78,7 @@ class Requests:
             m.Ack: self._ack,
             m.Credit: self._credit,
             m.Idle: self._idle,
+            m.Starting: self._starting,
         }
 
     async def handle(self, message: m.Message) -> Work | None:
@@ -124,6 +125,12 @@ class Requests:
     def _idle(self, message: m.Idle) -> None:
         with suppress(AuthError):
             self.session.report_idle(message.subscription)
+
+    def _starting(self, message: m.Starting) -> None:
+        with suppress(AuthError):
+            self.session.announce_starts(
+                message.subscription, message.started, message.announced, confirms=message.confirms
+            )
 
     def _publish(self, message: m.Publish | m.Replace) -> Work | None:
         nbytes = len(message.batch)

@@ -44,7 +44,6 @@ from chronosdb.sched import (
     GroupQueue,
     KeyedQueue,
     KeyLimits,
-    LimitedQueue,
     LookAheadQueue,
     RetryPolicy,
     RunSet,
@@ -104,6 +103,7 @@ class Dispatcher:
         counters: Counters,
         on_dead_letters: Callable[[Sequence[DeadLetter]], None],
         on_corruption: Callable[[CorruptRecord], None],
+        record_bytes: int,
     ) -> None:
         self._env = env
         self._partition = partition
@@ -120,6 +120,7 @@ class Dispatcher:
             spawn=self._start_read,
         )
         committer.listeners.append(self._prefetcher.committed)
+        committer.on_fired = self.wake
         #: Returns the first of the given events, as many as are prefetched or cached.
         self.in_memory = self._prefetcher.slices
         self._reader_until_s = 0.0
@@ -140,7 +141,7 @@ class Dispatcher:
         self.on_open: Callable[[Group], None] = lambda _group: None
         #: The positions that are being withdrawn from all groups.
         self.withdrawing = RunSet()
-        self._host = self._new_host(on_dead_letters)
+        self._host = self._new_host(on_dead_letters, record_bytes)
         self._groups: dict[str, Group] = {}
         #: The groups at startup. Their members may hold deliveries from an earlier leader.
         self._recovered = dict(state.groups)
@@ -232,6 +233,8 @@ class Dispatcher:
                 queue.set_back(peak_ms - now_ms, now_ms)
             # A bound method takes a third of the memory of a `partial`.
             host = self._host._replace(wake=MethodType(self._wake_group, name))
+            if isinstance(queue, FairQueue):
+                queue.wake = host.wake
             group = Group(host, name, saved, queue, self._reader(queue, host), policy, mode=mode)
             group.is_recovered = self._recovered.get(name) is saved
             group.token = self.token(name)
@@ -270,6 +273,7 @@ class Dispatcher:
         group.settings, group.gate = settings, gate
         group.set_policy(group.policy)
         group.limit_keys(key_limits)
+        group.review_slots()
         if gate is not None:
             gate.attach(group.queue)
         self._wake_group(name)
@@ -319,7 +323,6 @@ class Dispatcher:
                 cursor.settle(cursor.low, first)
             return Progress(cursor.low, end, cursor.lag(end), 0, len(saved.retries), since_ms)
         queue = group.queue
-        now_ms = self._env.clock.now_ms()
         return Progress(
             cursor.low,
             end,
@@ -330,7 +333,7 @@ class Dispatcher:
             dead_letters=queue.dead_letters,
             is_paused=queue.is_paused or group.has_letter_backlog,
             look_ahead_full=isinstance(queue, LookAheadQueue) and queue.is_exhausted(end),
-            limited_keys=queue.count_held(now_ms) if isinstance(queue, LimitedQueue) else 0,
+            limited_keys=0 if group.limiter is None else len(group.limiter.held),
         )
 
     def queue(self, name: str) -> GroupQueue | None:
@@ -497,13 +500,15 @@ class Dispatcher:
         """Ask busy members for their buffered events if other members have stayed idle."""
         for member in group.reclaimer.due(group.pool.idle(2), now_ms):
             if group.queue.in_flight(member.id):
-                member.reclaim(self._partition)
+                group.reclaim(member)
         if group.reclaimer.due_ms is None:
             group.wait_for_members()
         else:
             self._agenda.at(group.reclaimer.due_ms, group.host.wake)
 
-    def _new_host(self, on_dead_letters: Callable[[Sequence[DeadLetter]], None]) -> Host:
+    def _new_host(
+        self, on_dead_letters: Callable[[Sequence[DeadLetter]], None], record_bytes: int
+    ) -> Host:
         return Host(
             self._partition,
             self._committer,
@@ -517,6 +522,7 @@ class Dispatcher:
             agenda=self._agenda,
             monotonic_ms=self._env.clock.monotonic_ms,
             epoch=lambda: self._state.epoch,
+            record_bytes=record_bytes,
         )
 
     def _reader(self, queue: GroupQueue, host: Host) -> GroupReader:

@@ -24,11 +24,17 @@ from typing import Final, NamedTuple, Protocol
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import LeaseReport, Member
 from chronosdb.node.partition.delivering.roster_writer import RECORD_ROWS, RosterWriter
-from chronosdb.node.partition.stored.records import Handover, Run, pack_runs, unpack_runs
+from chronosdb.node.partition.stored.records import (
+    LAST_START_BYTES,
+    Handover,
+    Run,
+    pack_runs,
+    unpack_runs,
+)
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.views.roster import LEGACY, PULLERS, Roster
 from chronosdb.node.partition.writing.proposals import Outcome
-from chronosdb.sched import GroupQueue, Lease, RunSet, Stage
+from chronosdb.sched import GroupQueue, KeyLimiter, Lease, RunSet, Stage
 
 #: How long a member keeps its leases without a connection. A killed worker's events wait this long.
 RECONNECT_MS: Final = 500
@@ -37,6 +43,8 @@ _SKEW_MS: Final = 1000
 #: Members that were lost at about the same time share a check of their deadlines.
 _TICK_MS: Final = 50
 _RELEASES_PER_CALL: Final = 16
+#: The most keys whose last starts a handover names.
+_LAST_STARTS_MAX: Final = 16_384
 
 
 @dataclass(slots=True)
@@ -46,6 +54,8 @@ class GraceRules:
     grace_ms: int = 0
     #: Tells whether every node can read ROSTER records.
     is_enabled: Callable[[], bool] = lambda: False
+    #: Tells whether every node can read the `last_starts` of a handover.
+    keeps_rates: Callable[[], bool] = lambda: False
     #: When the node began to accept clients, on the monotonic clock.
     serving_ms: int = 0
 
@@ -58,6 +68,7 @@ class _Group(Protocol):
     saved: GroupState
     queue: GroupQueue
     token: int
+    limiter: KeyLimiter | None
 
     def ack(self, runs: Iterable[Run], outcome: Outcome, *, member: int) -> None: ...
     def release(self, member: Member, *, orderly: bool) -> None: ...
@@ -81,8 +92,7 @@ class Grace:
         self._group: _Group = weakref.proxy(group)
         self._is_closed = False
         self._host = host = group.host
-        #: The group's queue, which the group may replace.
-        self.queue = group.queue
+        self._queue = group.queue
         self._rules = rules
         self._roster = RosterWriter(
             group.name,
@@ -121,13 +131,13 @@ class Grace:
         if roster.handover is not None and PULLERS in self._awaited and self._rules.grace_ms:
             # A pulling client need not call before its lease ends.
             ends_ms = self._host.monotonic_ms() + roster.handover.pulled_until_ms - now_ms
-            latest_ms = begun_ms + self.queue.policy.ack_timeout_ms
+            latest_ms = begun_ms + self._queue.policy.ack_timeout_ms
             self._until_ms = max(self._until_ms, min(ends_ms, latest_ms))
         if roster.token != self._group.token:
             self._until_ms = self._led_ms  # No member can resume a lease of another history.
         if self._awaited:
             self._is_withholding = True
-            self.queue.withhold(maybe_leased(roster, end), now_ms + _SKEW_MS)
+            self._queue.withhold(maybe_leased(roster, end), now_ms + _SKEW_MS)
             self._check_deadlines()
 
     def close(self) -> None:
@@ -193,20 +203,20 @@ class Grace:
                 return held.attempt == attempt
             return is_awaited and held.attempt < attempt
 
-        deadline_ms = self._host.now_ms() + (lease_ms or self.queue.policy.ack_timeout_ms)
+        deadline_ms = self._host.now_ms() + (lease_ms or self._queue.policy.ack_timeout_ms)
         lease = Lease(member.id, attempt, deadline_ms, stage=stage)
         fired = self._host.committer.end_position
         for start, stop in runs:
             if start < fired:
-                self.queue.resume(start, min(stop, fired), lease, replaces)
+                self._queue.resume(start, min(stop, fired), lease, replaces)
         self._group.resumed(member)
         self.review()
 
     def review(self) -> None:
         """Stop withholding once no member is awaited, or every event is accounted for."""
-        if self._is_withholding and not (self._awaited and self.queue.withheld):
+        if self._is_withholding and not (self._awaited and self._queue.withheld):
             self._is_withholding = False
-            self.queue.end_withholding()
+            self._queue.end_withholding()
             self._host.wake()
 
     def leave(self, member: Member, *, orderly: bool) -> None:
@@ -214,7 +224,7 @@ class Grace:
         self.admitted.discard(member.id)
         can_resume = self._answered.pop(member.id, None) is not None
         absence = self._absent.get(member.entry)
-        has_leases = absence is not None or self.queue.in_flight(member.id)
+        has_leases = absence is not None or self._queue.in_flight(member.id)
         if can_resume and has_leases and not orderly:
             earlier = absence.connections if absence else []
             until_ms = self._host.monotonic_ms() + min(RECONNECT_MS, self._rules.grace_ms)
@@ -225,9 +235,9 @@ class Grace:
 
     def hand_over(self, outcome: Outcome) -> None:
         """Log exactly which events are leased, so that the next leader withholds no others."""
-        pieces = self.queue.next_leases(0, RECORD_ROWS + 1)
-        runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self.queue.withheld])))
-        holders = self._awaited.copy() if self.queue.withheld else set()
+        pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
+        runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
+        holders = self._awaited.copy() if self._queue.withheld else set()
         pulled_until_ms = 0
         if PULLERS in holders:
             pulled_until_ms = self._host.clock_ms() + self._until_ms - self._host.monotonic_ms()
@@ -237,16 +247,25 @@ class Grace:
                 if member.entry == PULLERS:
                     pulled_until_ms = max(pulled_until_ms, lease.deadline_ms)
         logged = self._group.saved.roster
-        is_needed = holders or self._roster.entries or (logged and logged.entries)
+        last_starts = self._last_starts()
+        is_needed = holders or last_starts or self._roster.entries or (logged and logged.entries)
         fits = max(len(pieces), len(runs), len(holders)) <= RECORD_ROWS
         if is_needed and fits and self._rules.is_enabled():
             self.admitted.clear()
             # A crash's grace period only starts over: a whole backlog must not wait for one lease.
-            is_exact = self._is_exact or not self.queue.withheld
-            handover = Handover(pack_runs(runs), pulled_until_ms if is_exact else 0, is_exact)
+            is_exact = self._is_exact or not self._queue.withheld
+            until_ms = pulled_until_ms if is_exact else 0
+            handover = Handover(pack_runs(runs), until_ms, is_exact, last_starts)
             self._roster.hand_over(holders, handover, outcome)
         else:
             outcome(None)
+
+    def _last_starts(self) -> list[tuple[bytes, int]]:
+        """Return what the next leader needs to keep the keys' rates, in at most half a record."""
+        if (limiter := self._group.limiter) is None or not self._rules.keeps_rates():
+            return []
+        most = min(_LAST_STARTS_MAX, self._host.record_bytes // (2 * LAST_START_BYTES))
+        return limiter.pacer.last_starts(self._host.clock_ms(), most)
 
     def _track(self, member: Member) -> None:
         if member.id not in self._members:

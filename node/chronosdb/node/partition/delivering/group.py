@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 from chronosdb.node.partition.delivering.dead_letter_queue import DeadLetter
@@ -18,8 +19,8 @@ from chronosdb.node.partition.delivering.grace import Grace, GraceRules
 from chronosdb.node.partition.delivering.host import Host
 from chronosdb.node.partition.delivering.members import Member, Reclaimer
 from chronosdb.node.partition.delivering.pool import Pool
+from chronosdb.node.partition.delivering.slot_keeper import SlotKeeper
 from chronosdb.node.partition.reading.group_reader import GroupReader
-from chronosdb.node.partition.reading.keyed_reader import KeyedReader
 from chronosdb.node.partition.stored.records import RetryRow, Run, SettleReason
 from chronosdb.node.partition.views.groups import GroupState
 from chronosdb.node.partition.writing import proposals
@@ -28,9 +29,8 @@ from chronosdb.sched import (
     Failure,
     FairQueue,
     GroupQueue,
+    KeyLimiter,
     KeyLimits,
-    LimitedQueue,
-    LookAheadQueue,
     RetryPolicy,
     RetryRows,
     Stage,
@@ -46,6 +46,8 @@ _RETRY_ROWS: Final = 4096
 _COMMIT_MS: Final = 5000
 #: A group's deliveries pause while its unpublished dead letters take this much memory.
 _LETTER_BYTES_MAX: Final = 16 * 1024 * 1024
+#: How long a key waits for a member to hand back an event that has reserved its next start.
+_RETURN_MS: Final = 200
 #: The dead-letter reason of an event that kept crashing its consumers.
 _CRASHED: Final = "the consumer crashed or lost its connection while handling only this event"
 
@@ -92,6 +94,10 @@ class Group:
     #: Memory of its unpublished dead letters.
     letter_bytes: int = 0
     reclaimer: Reclaimer = field(default_factory=Reclaimer)
+    #: The limits of a fair group's keys, if it has any.
+    limiter: KeyLimiter | None = None
+    #: None unless the group has sent events only to free slots.
+    slot_keeper: SlotKeeper | None = None
     #: The arguments of `grace`, which a group that has never delivered does without.
     grace_rules: GraceRules = field(init=False)
     led_ms: int = 0
@@ -121,37 +127,26 @@ class Group:
     @property
     def key_limits(self) -> KeyLimits:
         """The limits of each key."""
-        return self.queue.limits if isinstance(self.queue, LimitedQueue) else KeyLimits()
+        return KeyLimits() if self.limiter is None else self.limiter.limits
 
     def limit_keys(self, limits: KeyLimits) -> None:
-        """Set a fair group's limits per key. Only a group that has some pays for their queue."""
-        queue = self.queue
-        if self.mode != "fair" or limits == self.key_limits:
+        """Set a fair group's limits per key."""
+        before = self.key_limits
+        if limits == before or not isinstance(self.queue, FairQueue):
             return
-        if limits == KeyLimits():
-            self._replace_queue(FairQueue(queue.policy, queue.cursor))
-            return
-        if not isinstance(queue, LimitedQueue):
-            queue = LimitedQueue(queue.policy, queue.cursor, self.host.wake)
-            self._replace_queue(queue)
         # Buffered events would escape stricter limits. Under others, later ones would overtake them.
-        if limits.is_stricter_than(queue.limits):
+        if limits.is_stricter_than(before):
             self.empty_buffers()
-        queue.set_limits(limits)
-
-    def _replace_queue(self, queue: LookAheadQueue) -> None:
-        assert isinstance(self.reader, KeyedReader)
-        queue.adopt(self.queue)
-        if self.gate is not None:
-            self.gate.attach(queue)
-            self.gate.detach(self.queue)
-        if self._grace is not None:
-            self._grace.queue = queue
-        self.queue = self.reader.queue = queue
+        self.queue.set_limits(limits)
+        self.limiter = self.queue.limiter
+        handover = self.saved.roster and self.saved.roster.handover
+        if self.limiter is not None and limits.rate and not before.rate and handover:
+            self.limiter.pacer.restore(handover.last_starts, self.host.clock_ms())
 
     def close(self, *, moves: bool = False) -> None:
         """Free what the group holds outside itself. `moves`: another leader takes over."""
         self.grace.close()
+        self._close_slots()
         self.pool.forget(self.host.wake)
         self.host.agenda.cancel(self.host.wake)
         self.reader.release()
@@ -188,19 +183,82 @@ class Group:
         self.pool.when_ready(self.host.wake)
 
     def send(self, member: Member, frame: Deliver, count: int) -> None:
-        """Send a frame of `count` events, marking those that may have crashed a consumer."""
-        if member.cooperative and (self.queue.suspects or self.reset_ms):
-            levels = bytes(map(self.queue.suspects.level, frame.positions.cast("q")))
-            if any(levels):
-                frame = DeliverSuspects.of(frame, levels, self.reset_ms)
-            elif self.reset_ms:
-                frame = DeliverSuspects.of(frame, b"", self.reset_ms)
+        """Send a frame of `count` events, marking those that need a claim."""
+        levels = self._mark(member, frame) if self.limiter or self.queue.suspects else b""
+        if levels or (member.cooperative and self.reset_ms):
+            frame = DeliverSuspects.of(frame, levels, self.reset_ms)
         member.deliver(frame, count)
         if self.pool.sole is None:
             self.pool.end_turn(member)
         if self.gate is not None:
             self.gate.spend(self.queue, count)
         self.reclaimer.add(member)
+
+    def _mark(self, member: Member, frame: Deliver) -> bytes:
+        """Return the suspicion level of each event that a member is sent, or b"" if all are 0.
+
+        A key's rate counts starts, so its events must be claimed as suspects are. Other members
+        cannot do that, or start their events at once, and so are charged now.
+        """
+        positions = frame.positions.cast("q")
+        levels = bytes(map(self.queue.suspects.level, positions)) if member.cooperative else b""
+        if self.limiter is None:
+            return levels if any(levels) else b""
+        if member.cooperative and not member.is_polled:
+            levels = bytes(map(max, levels, map(self.limiter.unstarted.__contains__, positions)))
+        else:
+            now_ms = self.host.clock_ms()
+            for position, attempt in zip(positions, frame.attempts.cast("H"), strict=True):
+                self.queue.started(position, position + 1, member.id, attempt, now_ms)
+        return levels if any(levels) else b""
+
+    @property
+    def fills_only_slots(self) -> bool:
+        """Whether events that wait in a buffer would escape their keys' turns or the group's rate."""
+        return self.mode == "fair" or (self.gate is not None and self.gate.limits.rate is not None)
+
+    def review_slots(self) -> None:
+        """Let the members fill their buffers again, if the group has lost its rate."""
+        if self.slot_keeper is not None and not self.fills_only_slots:
+            self._close_slots()
+            for member in self.pool.members.values():
+                if member.slots is not None:
+                    member.slots.is_enforced = False
+                    member.wake()
+
+    def capacity(self, member: Member) -> int:
+        """Return how many events to send to the member that `next_member` has just picked."""
+        if member.slots is None or not self.fills_only_slots:
+            return member.capacity()
+        member.slots.is_enforced = True
+        return max(1, member.capacity())  # It had a free slot a moment ago, or had no limit.
+
+    def count_slots(self, member: Member) -> None:
+        """Count the leases that a member has just gained against its slots."""
+        if member.slots is not None and self.fills_only_slots:
+            self.slot_keeper = self.slot_keeper or SlotKeeper(self.host, self.queue)
+            self.slot_keeper.count(member)
+
+    def _close_slots(self) -> None:
+        if self.slot_keeper is not None:
+            self.slot_keeper.close()
+            self.slot_keeper = None
+
+    def reclaim(self, member: Member) -> None:
+        """Ask a busy member for buffered events. Keys soon go on without those that it keeps."""
+        member.reclaim(self.host.partition)
+        if self.limiter is not None and (positions := self._unstarted(member)):
+            self.host.agenda.after(_RETURN_MS, partial(self._waive, member, positions))
+
+    def _unstarted(self, member: Member) -> set[int]:
+        """Return the events with which a member has reserved their keys' next starts."""
+        unstarted = self.limiter.unstarted if self.limiter is not None else ()
+        leases = (one for at in unstarted for one in self.queue.leases(at, at + 1))
+        return {position for position, _, lease in leases if lease.member == member.id}
+
+    def _waive(self, member: Member, positions: set[int]) -> None:
+        if self.limiter is not None:
+            self.limiter.waive(sorted(positions & self._unstarted(member)))
 
     def set_members(self, pool: Pool, *, joined: bool) -> None:
         """Set the consumers that receive this partition; see `Dispatcher.set_members`."""
@@ -239,6 +297,7 @@ class Group:
             self.former.append(member)
         if self.gate is not None:
             self.gate.attach(self.queue)
+        self.count_slots(member)
         self.host.wake()
 
     def empty_buffers(self) -> None:
@@ -287,12 +346,14 @@ class Group:
                 self.queue.give_back(*run, member.id, attempt, now_ms=now_ms, started=started)
         if member in self.former:
             member.reclaim(self.host.partition)  # Each request returns half of the buffer.
+        if member.slots is not None:
+            member.slots.slow_down()
         member.idle = False
         self.reclaimer.add(member)
         self.host.wake()
 
     def put_back(self, member: Member, runs: Sequence[Run], attempt: int) -> None:
-        """Redeliver events that counted as started only because their member reports no starts."""
+        """Redeliver events that are known not to have started, whatever their leases say."""
         now_ms = self.host.now_ms()
         for run in runs:
             self.queue.put_back(*run, member.id, attempt, now_ms)
@@ -329,12 +390,18 @@ class Group:
 
         If so, the leases are extended, so that none expires while a transaction is written.
         """
-        deadline_ms = self.host.clock_ms() + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
-        return self._is_current(since_ms) and all(
-            self.queue.is_open(start, stop)
-            and self.queue.extend(start, stop, member.id, attempt, deadline_ms) == stop - start
-            for start, stop, attempt in leases
-        )
+        if not self._is_current(since_ms):
+            return False
+        now_ms = self.host.clock_ms()
+        deadline_ms = now_ms + min(_COMMIT_MS, self.queue.policy.ack_timeout_ms)
+        for start, stop, attempt in leases:
+            if not self.queue.is_open(start, stop):
+                return False
+            # A consumer that acks before it starts does that with a transaction, and not a claim.
+            self.queue.begin(start, stop, member.id, attempt, now_ms)
+            if self.queue.extend(start, stop, member.id, attempt, deadline_ms) != stop - start:
+                return False
+        return True
 
     def transacted(self, runs: Sequence[Run]) -> None:
         """End the leases of events that a committed transaction has acknowledged."""
@@ -373,6 +440,7 @@ class Group:
         if not self._is_current(since_ms):
             raise _lease_lost(position, attempt)
         self.resume(member, [(position, position + 1)], attempt, since_ms)
+        self.queue.started(position, position + 1, member.id, attempt, self.host.clock_ms())
         failures = self.queue.fail(
             position,
             position + 1,
@@ -412,6 +480,8 @@ class Group:
             raise _lease_lost(runs[0][0] if runs else 0, attempt)
         if started:
             self.resume(member, runs, attempt, since_ms)
+            for run in runs if self.limiter is not None else ():
+                self.queue.started(*run, member.id, attempt, self.host.clock_ms())
         deadline_ms = self.host.now_ms() + extend_ms
         if not started and member.id not in self.pool.members:
             raise LeaseLost(
@@ -455,12 +525,13 @@ class Group:
         fired = self.host.committer.end_position
         if self.queue.withheld.count:
             self.host.agenda.soon(self.grace.review)
-        if self.queue.is_full or self.former or self.gate is not None:
-            self.host.wake()  # The acks may unpause the group.
+        may_unpause = self.queue.is_full or self.former or self.gate is not None
         acked: list[Run] = []
         for start, stop in list(iter(runs)):  # They may be a view of the queue.
             if start < fired:
                 acked += self.queue.ack(start, min(stop, fired), end, member)
+        if may_unpause:
+            self.host.wake()  # Last, so that partitions which wait for the member go first.
         return acked
 
     def _settle(

@@ -33,3 +33,5 @@ class Host(NamedTuple):
     monotonic_ms: Callable[[], int]
     #: Returns this leader's epoch.
     epoch: Callable[[], int]
+    #: The size limit of a record.
+    record_bytes: int

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple, Protocol
 
+from chronosdb.node.partition.delivering.slots import Slots
 from chronosdb.node.partition.stored.records import Run
 from chronosdb.node.partition.views.roster import LEGACY
 from chronosdb.wire.messages import Deliver, WorkerInfo
@@ -42,6 +43,8 @@ class Member(Protocol):
     entry: int = LEGACY
     #: The monotonic time at which it joined, if it had no events then.
     empty_at_ms: float = -math.inf
+    #: None if it may be sent as many events as it has credits, in any group.
+    slots: Slots | None = None
 
     def ask_leases(
         self, partition: int, epoch: int, since_ms: int, on_report: Callable[[LeaseReport], None]
@@ -56,6 +59,11 @@ class Member(Protocol):
     def capacity(self) -> int:
         """Return how many events the member can accept now."""
         ...
+
+    def wake(self) -> None:
+        """Tell the waiting partitions that the member may be able to receive events again."""
+        if self.on_ready is not None:
+            self.on_ready(self)
 
     def begin_lease(self, ack_timeout_ms: int) -> int:
         """Return how long the leases of the next delivery last, given the group's ack timeout."""

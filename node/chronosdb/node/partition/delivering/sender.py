@@ -22,10 +22,7 @@ from chronosdb.node.partition.stored.targeted import GroupFilter
 from chronosdb.node.partition.views.state import PartitionState
 from chronosdb.node.partition.writing.committer import Committer
 from chronosdb.node.partition.writing.counters import Counters
-from chronosdb.sched import (
-    LimitedQueue,
-    RunSet,
-)
+from chronosdb.sched import FairQueue, RunSet
 from chronosdb.wal import WalError
 from chronosdb.wire.messages import Deliver
 
@@ -80,7 +77,7 @@ class Sender:
             if member is None:
                 group.wait_for_members(served=taken > 0)
                 return False
-            limit = min(step, member.capacity())
+            limit = min(step, group.capacity(member))
             if taken >= _TURN or (group.gate and not (limit := self._admit(group, limit))):
                 return taken >= _TURN
             expiry = GroupFilter(group.name, self._committer.stamper.reached_ms(now_ms), now_ms)
@@ -117,6 +114,7 @@ class Sender:
             taken += upto + _SLICE_COST * len(loaded.slices)
             if expiry.expired or expiry.skipped:
                 self._pass_over(group, positions_of(grants)[:upto].tolist(), expiry, limit, end)
+            group.count_slots(member)
             if isinstance(group.reader, KeyedReader):
                 group.host.wake()  # There is room for more keys.
         group.reader.release()
@@ -166,12 +164,13 @@ class Sender:
 
         A rate or a member's credit keeps that number small, but must not slow the skipping.
         """
-        if isinstance(group.queue, LimitedQueue):
-            limit = len(positions)
-            unsent = (positions[i] for i in (*filtered.expired, *filtered.skipped) if i < limit)
-            group.queue.refund(unsent, group.host.clock_ms())
+        if (limit if group.limiter is None else len(positions)) < _STEP:
+            group.passed += 1
+        # Before a sweep, a key loses its turn, so that its ended events hold up no other key.
+        if isinstance(group.queue, FairQueue) and 0 < group.passed < _SWEEP_AFTER:
+            indices = (*filtered.expired, *filtered.skipped)
+            group.queue.return_turns(positions[i] for i in indices if i < len(positions))
         self._skip(group, positions, filtered)
-        group.passed += limit < _STEP
         if group.passed >= _SWEEP_AFTER and positions:
             group.passed, group.is_sweeping = 0, True
             start = positions[-1] + 1

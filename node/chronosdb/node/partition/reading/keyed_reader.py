@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import cached_property
 from operator import attrgetter
 
 from chronosdb.node.partition.reading.fetcher import Fetcher
 from chronosdb.node.partition.reading.group_reader import GroupReader, Spawn
 from chronosdb.node.partition.reading.prefetcher import Prefetcher
 from chronosdb.node.partition.reading.resources import PageBuffer
-from chronosdb.sched import Grant, LimitedQueue, LookAheadQueue
+from chronosdb.sched import FairQueue, Grant, LookAheadQueue
 
 
 class KeyedReader(GroupReader):
@@ -24,6 +23,8 @@ class KeyedReader(GroupReader):
         #: The first position of the latest delivery, and of the one for which the last read began.
         self._first = self._read_for = -1
         self._keys = GroupReader(fetcher, prefetcher, spawn, queue.cursor.low)
+        #: Reads keys again, so that new events never wait for the keys of a backlog.
+        self._rereads: GroupReader | None = None
 
     def keeps_up(self, end: int) -> bool:
         """Tell whether the keys of nearly all events below position `end` have been read."""
@@ -38,7 +39,7 @@ class KeyedReader(GroupReader):
             WalError: the next event cannot be read.
         """
         queue = self.queue
-        has_reread = type(queue) is LimitedQueue and self._reread_keys(queue, first, end)
+        has_reread = type(queue) is FairQueue and self._reread_keys(queue, first, end)
         run = None if self._keys.waiting else queue.keys_wanted(first, end)
         if run is None:
             return has_reread
@@ -48,16 +49,15 @@ class KeyedReader(GroupReader):
             queue.add_expiries(expiries)
         return has_reread or bool(keys)
 
-    @cached_property
-    def _rereads(self) -> GroupReader:
-        """A reader of its own, so that new events never wait for the keys of a backlog."""
-        return GroupReader(self._fetcher, self._prefetcher, self._spawn, 0)
-
-    def _reread_keys(self, queue: LimitedQueue, first: int, end: int) -> bool:
-        run = None if self._rereads.waiting else queue.rereads_wanted(first, end)
-        if run is None:
-            self._rereads.release()
+    def _reread_keys(self, queue: FairQueue, first: int, end: int) -> bool:
+        reader = self._rereads
+        if reader is not None and reader.waiting:
             return False
+        if (run := queue.rereads_wanted(first, end)) is None:
+            if reader is not None:
+                reader.release()
+            return False
+        self._rereads = reader or GroupReader(self._fetcher, self._prefetcher, self._spawn, 0)
         keys, _ = _keys_in_memory(self._rereads, *run)
         if keys:
             queue.add_rereads(run[0], keys)

@@ -183,7 +183,11 @@ class Group(msgspec.Struct, frozen=True, array_like=True):
     metadata: str = ""
 
 
-class Handover(msgspec.Struct, frozen=True, array_like=True):
+#: The most that an entry of `Handover.last_starts` takes.
+LAST_START_BYTES: Final = 28
+
+
+class Handover(msgspec.Struct, frozen=True, array_like=True, omit_defaults=True):
     """The leases that a group had when its leader stopped delivering."""
 
     runs: bytes
@@ -191,6 +195,8 @@ class Handover(msgspec.Struct, frozen=True, array_like=True):
     pulled_until_ms: int
     #: False if `runs` also has events that were withheld after a crash, and so may be a backlog.
     is_exact: bool = True
+    #: The keys that wait for their rate, each with the time of its last start (feature level 5).
+    last_starts: list[tuple[bytes, int]] = []
 
 
 class RosterChange(msgspec.Struct, frozen=True, array_like=True):

@@ -346,6 +346,8 @@ def roster(
 
     leased = change.handover.runs if change.handover else b""
     nbytes = len(change.group) + len(change.added) + len(change.removed) + len(leased)
+    if change.handover is not None:
+        nbytes += records.LAST_START_BYTES * len(change.handover.last_starts)
     return WriteProposal(draft, outcome, _OVERHEAD + nbytes)
 
 

@@ -98,6 +98,7 @@ class Delivery(Event):
     position: int
     lease_ms: int
     suspicion: int | UnsetType = UNSET
+    sent_ts: int | UnsetType = UNSET
 
 
 class Deliveries(Output):
@@ -175,6 +176,7 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
                     position=position,
                     lease_ms=frame.lease_ms,
                     suspicion=levels[i] if levels and levels[i] else UNSET,
+                    sent_ts=frame.sent_ms,
                 )
             )
     return Deliveries(events)

@@ -16,7 +16,7 @@ from chronosdb.node.frontends.http.models import (
 )
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import check_group_settings
-from chronosdb.wire.limits import MAX_PAUSE_REASON_CHARS
+from chronosdb.wire.limits import MAX_MEMBER_CHARS, MAX_PAUSE_REASON_CHARS
 
 routes: Final = Routes("Groups")
 
@@ -44,6 +44,12 @@ class GroupChange(Input):
     settings: Annotated[
         dict[Name, int | float | Annotated[str, Meta(max_length=128)] | None], Meta(max_length=64)
     ]
+
+
+class Eviction(Input):
+    """The member to evict."""
+
+    member: Annotated[str, Meta(min_length=1, max_length=MAX_MEMBER_CHARS)]
 
 
 class GroupPause(Input):
@@ -88,6 +94,12 @@ async def pause_group(call: Call, topic: Name, group: Name, body: GroupPause) ->
 async def resume_group(call: Call, topic: Name, group: Name) -> m.GroupControls:
     """Continue deliveries to a paused group."""
     return await call.retry(call.session.resume_group, topic, group)
+
+
+@routes.post(GROUP + "/evict")
+async def evict_member(call: Call, topic: Name, group: Name, body: Eviction) -> None:
+    """Disconnect a member that is frozen or gone, so that its events go to the other members."""
+    await call.session.evict_member(topic, group, body.member)
 
 
 @routes.delete(GROUP)

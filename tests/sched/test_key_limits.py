@@ -1,4 +1,4 @@
-"""The queue with limits per key, against a model that knows every event's key."""
+"""The fair queue with limits per key, against a model that knows every event's key."""
 
 from collections import Counter
 from random import Random
@@ -10,46 +10,41 @@ from chronosdb.sched import (
     FairQueue,
     KeyLimits,
     Lease,
-    LimitedQueue,
     Retry,
     RetryPolicy,
     RunSet,
-    key_limits,
+    fair,
     key_lines,
-    limited,
     look_ahead,
+    pacer,
 )
-from tests.sched.test_fair import positions
+from tests.sched.test_fair import positions, read
 from tests.support.soak import soak_after
 
 POLICY = RetryPolicy(ack_timeout_ms=10**9)
 
 
-def limited_queue(before=None, **limits):
-    before = before or FairQueue(POLICY, Cursor(0))
-    queue = LimitedQueue(before.policy, before.cursor, lambda: None)
-    queue.adopt(before)
+def limited_queue(queue=None, **limits):
+    queue = queue or FairQueue(POLICY, Cursor(0))
     queue.set_limits(KeyLimits(**limits))
     return queue
 
 
-def read(queue, keys, now_ms=0, most=None):
-    """Give a queue all the keys that it wants, `most` at a time. Return how many it read again."""
-    reread = 0
-    while True:
-        queue.has_work(len(keys), now_ms)
-        if run := queue.rereads_wanted(0, len(keys)):
-            queue.add_rereads(run[0], keys[slice(*run)][:most])
-            reread += run[1] - run[0]
-        elif run := queue.keys_wanted(0, len(keys)):
-            queue.add_keys(run[0], keys[slice(*run)][:most])
-        else:
-            return reread
+def send(queue, keys, now_ms=0):
+    read(queue, keys, now_ms)
+    return positions(queue.take(1, 10_000, len(keys), now_ms, buffered=True))
+
+
+def claim(queue, position, now_ms):
+    return bool(queue.claim(position, position + 1, 1, 1, now_ms))
 
 
 def take(queue, keys, now_ms=0):
-    read(queue, keys, now_ms)
-    return positions(queue.take(1, 10_000, len(keys), now_ms))
+    """Send and start events."""
+    sent = send(queue, keys, now_ms)
+    for position in sent:
+        queue.started(position, position + 1, 1, 1, now_ms)
+    return sent
 
 
 def finish(queue, position):
@@ -70,7 +65,8 @@ class Walk:
 
     def allowed(self):
         leases = Counter(self.keys[at] for at in self.running)
-        last_first = sorted(self.waiting, key=lambda at: (self.waiting[at] == 1, at), reverse=True)
+        ranks = {at: (attempt == 1, attempt, at) for at, attempt in self.waiting.items()}
+        last_first = sorted(ranks, key=ranks.get, reverse=True)
         heads = {self.keys[at]: at for at in last_first}
         return [at for key, at in heads.items() if key is None or leases[key] < self.limit]
 
@@ -105,14 +101,15 @@ class Walk:
             self.waiting[at] += 1
 
     def renew(self):
-        self.queue = limited_queue(self.queue, concurrency=self.limit)
+        self.queue.set_limits(KeyLimits())
+        self.queue.set_limits(KeyLimits(concurrency=self.limit))
 
 
 @pytest.mark.parametrize("seed", soak_after(20, range(100)))
 def test_exactly_the_keys_below_their_limit_are_served_each_in_order(monkeypatch, seed):
     rng = Random(seed)
     monkeypatch.setattr(key_lines, "LINE_MAX", rng.choice((1, 2, 5)))
-    for module in (key_lines, limited, look_ahead):
+    for module in (key_lines, fair, look_ahead):
         monkeypatch.setattr(module, "READ_STEP", 4)
     walk = Walk(rng)
     steps = walk.add, walk.take, walk.finish, walk.give_back, walk.renew
@@ -141,6 +138,7 @@ def test_a_key_gets_its_rate_even_if_timers_are_late(rate):
     now_ms = count = 0
     while now_ms < 10_000:
         count += len(take(queue, keys, now_ms))
+        read(queue, keys, now_ms)
         assert count <= 1 + rate * (now_ms + 100) / 1000
         now_ms = queue.next_event_ms() + 9
     assert count >= 10 * rate
@@ -151,6 +149,64 @@ def test_an_event_that_was_not_sent_uses_no_rate():
     read(queue, keys)
     queue.undo_take(queue.take(1, 9, 4, 0), 1, 0)
     assert take(queue, keys) == [1]
+
+
+def test_a_key_is_charged_when_its_event_starts():
+    queue, keys = limited_queue(rate=1), [b"a"] * 3
+    assert send(queue, keys) == [0]
+    assert send(queue, keys, 5000) == []
+    assert claim(queue, 0, 5000)
+    assert send(queue, keys, 5999) == []
+    assert send(queue, keys, 6000) == [1]
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_an_event_that_is_handed_back_uses_no_rate(is_claimed):
+    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    send(queue, keys)
+    if is_claimed:
+        claim(queue, 0, 0)
+    queue.give_back(0, 1, 1, 1, now_ms=0, started=False)
+    assert send(queue, keys) == [0]
+
+
+def test_an_event_that_is_acked_without_a_start_uses_no_rate():
+    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    finish(queue, *send(queue, keys))
+    assert send(queue, keys) == [1]
+
+
+def test_a_start_is_not_refunded_once_its_key_has_started_again():
+    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    take(queue, keys)
+    take(queue, keys, 1000)
+    queue.put_back(0, 1, 1, 1, 1000)
+    assert send(queue, keys, 1000) == []
+
+
+def test_an_event_that_its_key_has_gone_on_without_starts_only_within_the_rate():
+    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    queue.limiter.waive(send(queue, keys))
+    assert take(queue, keys) == [1]
+    assert not claim(queue, 0, 500)
+    assert send(queue, keys, 1000) == [0]
+
+
+@pytest.mark.parametrize(("rate", "next_ms"), [(0.5, 2000), (2, 500)])
+def test_the_last_start_counts_under_a_changed_rate(rate, next_ms):
+    queue, keys = limited_queue(rate=1), [b"a"] * 2
+    take(queue, keys)
+    queue.set_limits(KeyLimits(rate))
+    assert take(queue, keys, next_ms - 1) == []
+    assert take(queue, keys, next_ms) == [1]
+
+
+def test_a_first_limit_counts_the_leases_whose_keys_were_not_kept(monkeypatch):
+    monkeypatch.setattr(fair, "OWNERS_MAX", 0)
+    queue, keys = limited_queue(), [b"a", b"a", b"b"]
+    read(queue, keys)
+    queue.take(1, 1, 3, 0)
+    assert take(limited_queue(queue, concurrency=1), keys) == [2]
 
 
 def test_a_key_without_events_has_no_timer():
@@ -167,7 +223,7 @@ def test_a_clock_that_steps_back_does_not_lengthen_a_wait():
 
 
 def test_the_rate_of_the_key_served_longest_ago_is_forgotten_first(monkeypatch):
-    monkeypatch.setattr(key_limits, "PACED_MAX", 2)
+    monkeypatch.setattr(pacer, "PACED_MAX", 2)
     queue, keys = limited_queue(rate=1), [b"a", b"b", b"c"]
     take(queue, keys)
     assert [queue.is_at_limit(key, 0) for key in keys] == [False, True, True]

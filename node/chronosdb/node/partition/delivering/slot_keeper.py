@@ -1,0 +1,69 @@
+"""Keeps the `Slots` of a group's members up to date with their leases in one partition."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from chronosdb.node.partition.delivering.host import Host
+from chronosdb.node.partition.delivering.members import Member
+from chronosdb.node.partition.delivering.slots import Slots
+from chronosdb.sched import GroupQueue
+
+#: How long a member may hold more events than it has slots without finishing any.
+_REVIEW_MS: Final = 100
+
+
+class SlotKeeper:
+    """Counts one partition's leases against the slots of a group's members."""
+
+    def __init__(self, host: Host, queue: GroupQueue) -> None:
+        self._host = host
+        self._queue = queue
+        #: By id: the members that hold events of this partition, their slots, and how many.
+        self._holders: dict[int, tuple[Member, Slots, int]] = {}
+        queue.watch_members(self._freed)
+
+    def count(self, member: Member) -> None:
+        """Count the leases that a member has just gained."""
+        if (slots := member.slots) is None:
+            return
+        *_, counted = self._holders.pop(member.id, (0,))
+        held = self._queue.in_flight(member.id)
+        slots.held += held - counted
+        if held:
+            self._holders[member.id] = member, slots, held
+        if slots.held > slots.least:
+            self._host.agenda.after(_REVIEW_MS, self._review)
+
+    def close(self) -> None:
+        """Free the slots, because the group no longer delivers here or needs no limit."""
+        self._queue.watch_members(None)
+        self._host.agenda.cancel(self._review)
+        holders, self._holders = self._holders, {}
+        for member, slots, counted in holders.values():
+            slots.held -= counted
+            member.wake()
+
+    def _freed(self, member_id: int) -> None:
+        if (holder := self._holders.get(member_id)) is None:
+            return
+        member, slots, counted = holder
+        held = self._queue.in_flight(member_id)
+        if held >= counted:  # These were leases that `count` has not seen.
+            return
+        slots.end(counted - held, self._host.monotonic_ms())
+        if held:
+            self._holders[member_id] = member, slots, held
+        else:
+            del self._holders[member_id]
+        member.wake()
+
+    def _review(self) -> None:
+        """Ask for the events that members will not start soon, and watch those that may yet."""
+        now_ms = self._host.monotonic_ms()
+        for member, slots, counted in list(self._holders.values()):
+            if slots.has_surplus(now_ms):
+                for _ in range(counted.bit_length()):  # Each request returns half of the buffer.
+                    member.reclaim(self._host.partition)
+            elif slots.held > slots.least:
+                self._host.agenda.after(_REVIEW_MS, self._review)
