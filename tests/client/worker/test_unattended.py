@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+from asyncio import CancelledError
 
 import pytest
 import trio
@@ -177,3 +178,43 @@ async def test_the_buffer_is_bounded_in_bytes_without_limiting_concurrency(db, c
         assert (await db.group("t", "g")).members[0].leased == concurrency + 2
         await trio.sleep(130)
     assert await outcome(db) == (0, [])
+
+
+class Panic(BaseException):
+    pass
+
+
+@pytest.mark.parametrize("kind", ["async", "def"])
+@pytest.mark.parametrize(
+    "error",
+    [Panic("x"), BaseExceptionGroup("x", [Panic("x")]), GeneratorExit("x"), CancelledError("x")],
+    ids=repr,
+)
+async def test_whatever_a_handler_raises_uses_an_attempt(db, kind, error) -> None:
+    def in_thread() -> None:
+        raise error
+
+    async def on_loop() -> None:
+        raise error
+
+    await run_for(60, worker_of(in_thread if kind == "def" else on_loop), db)
+    lag, [reason] = await outcome(db)
+    assert lag == 0
+    assert reason.endswith(": x")
+
+
+async def test_a_strict_call_that_timed_out_keeps_the_place_of_its_key(db, unblock) -> None:
+    calls = []
+
+    def handle(text: str) -> None:
+        calls.append(text)
+        unblock.wait(30)
+
+    await db.create_group("t", "g", mode="fair")
+    await db.update_group("t", "g", key_concurrency=1)
+    await db.publish_many("t", [Event(payload=text, key=b"a") for text in (b"1", b"2")])
+    async with worker_of(handle, concurrency=2, timeout=0.2, strict_concurrency=True).running(db):
+        await trio.sleep(100)
+        assert calls == ["1"]
+        unblock.set()
+        await until(lambda: "2" in calls, 3600, every_s=0.01)

@@ -12,6 +12,7 @@ from typing import Final
 import anyio
 from anyio.lowlevel import checkpoint_if_cancelled, current_token
 
+from chronosdb.client.client import Client
 from chronosdb.client.consuming.delivery import Delivery
 from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.runtime.contexts import run_in, start_in
@@ -26,6 +27,8 @@ log: Final = logging.getLogger("chronosdb.worker")
 
 #: A call that still runs this long after its timeout has ignored its cancellation.
 _STUCK_S: Final = UNWIND_S + 2.0
+#: How often the lease of a call that keeps its place after its timeout is renewed.
+_RENEWAL_S: Final = 10.0
 
 
 class WorkerStuck(RuntimeError):
@@ -41,11 +44,13 @@ class Consumer:
     def __init__(
         self,
         handler: Handler,
+        db: Client,
         new_slot: Callable[[], Slot],
         on_start: Callable[[], None] | None,
         on_call: Callable[[CallReport], None] | None,
     ) -> None:
         self._handler = handler
+        self._db = db
         self._new_slot = new_slot
         self._on_start = on_start
         self._on_call = on_call
@@ -102,6 +107,33 @@ class Consumer:
         finally:
             del self._overdue[thread]
 
+    async def _keep_lease(self, event: Delivery, thread: HandlerThread) -> None:
+        """Let a call that timed out keep its place in its group's limits until it returns."""
+        if not (thread.busy and not event.settled and await self._is_limited(event)):
+            return
+        log.warning(
+            "%s: event %r has timed out, and is retried once its call has returned",
+            self._handler.name,
+            event.message_id,
+        )
+        self._overdue[thread] = self._now()
+        try:
+            while thread.busy:
+                with suppress(ChronosError):
+                    await event.extend(3 * _RENEWAL_S)
+                with anyio.move_on_after(_RENEWAL_S):
+                    await thread.wait_until_idle()
+        finally:
+            del self._overdue[thread]
+
+    async def _is_limited(self, event: Delivery) -> bool:
+        """Tell whether an event's lease counts against a `concurrency` or `key_concurrency`."""
+        try:
+            controls = (await self._db.group(self._handler.topic, self._handler.group)).controls
+        except ChronosError:
+            return False
+        return bool(controls.concurrency or (controls.key_concurrency and event.key))
+
     async def _serve_until_timeout(self, events: AsyncIterator[Delivery], slot: Slot) -> None:
         event, error, started_s = None, None, 0.0
         try:
@@ -123,6 +155,8 @@ class Consumer:
             # Middleware may replace the timeout with another error, but not with success.
             timed_out = slot.timed_out or slot.scope.cancelled_caught
             context.run(self._report, event, started_s, "timeout" if timed_out else _outcome(error))
+            if timed_out and self._handler.strict_concurrency and slot.thread is not None:
+                await self._keep_lease(event, slot.thread)
             if timed_out or error is not None:
                 await run_in(context, self._fail(event, error or slot.error()))
         finally:
@@ -150,13 +184,13 @@ class Consumer:
             self._on_start()
         try:
             await slot.invoke(event)
-        except (Exception, SystemExit) as error:  # noqa: BLE001 - fails only this event
+        except GeneratorExit as error:  # The event loop may be gone, so nothing can ask it.
             slot.failure = error
         except BaseException as error:
-            if not isinstance(error, asyncio.CancelledError) or _is_cancelling():
+            if any(map(_is_interruption, leaf_exceptions(error))):
                 slot.interrupted(error)
                 raise
-            slot.failure = error  # The handler awaited something else that was cancelled.
+            slot.failure = error
         finally:
             del self._running[slot]
         if slot.failure is None and not event.settled and not slot.timed_out:
@@ -205,7 +239,15 @@ class Consumer:
                 await event.nack(delay, reason, error=traced)
 
 
-def _is_cancelling() -> bool:
+def _is_interruption(error: BaseException) -> bool:
+    """Tell whether an exception is Ctrl-C or this task's cancellation. Any other fails its call."""
+    if isinstance(error, KeyboardInterrupt):
+        return True
+    if not isinstance(error, anyio.get_cancelled_exc_class()):
+        return False
+    if not isinstance(error, asyncio.CancelledError):
+        return True
+    # The handler may have awaited something else that was cancelled.
     return (task := asyncio.current_task()) is None or task.cancelling() > 0
 
 

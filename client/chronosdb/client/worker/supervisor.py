@@ -161,7 +161,7 @@ class Supervisor:
                 )
                 on_start = None if self._events_left is None else self._count_event
                 self._consumers.append(
-                    consumer := Consumer(handler, new_slot, on_start, self._on_call)
+                    consumer := Consumer(handler, self._db, new_slot, on_start, self._on_call)
                 )
                 self._timeout_s = max(self._timeout_s, handler.timeout_s)
                 timers.start_soon(consumer.enforce_timeouts)
