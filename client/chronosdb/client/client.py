@@ -97,7 +97,9 @@ from chronosdb.wire.event import (
 from chronosdb.wire.json_payload import NO_JSON, payload_of
 from chronosdb.wire.limits import (
     MAX_BATCH_EVENTS,
+    MAX_CREDITS,
     MAX_DELAY_MS,
+    MAX_MEMBER_CHARS,
     MAX_PAUSE_REASON_CHARS,
     MAX_TIME_MS,
     MIN_TIME_MS,
@@ -836,6 +838,7 @@ class Client:
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,
         max_stall: Duration = 0,
+        slots: int | None = None,
     ) -> AsyncIterator[Subscription]:
         """Join a consumer group, and yield a `Subscription` that iterates over deliveries.
 
@@ -855,6 +858,9 @@ class Client:
             max_stall: How long this process may be unresponsive, as under a C call that holds the
                 GIL, and keep its events. Leases then last at least 1.5 times as long. The events
                 still move at once if the process dies, and after the ack timeout if its host does.
+            slots: How many events the application works on at once. A fair or rate-limited group
+                then sends it only what it can start soon. And whatever `max_stall` is, the events
+                that a frozen process has not started move to other members.
 
         Raises:
             InvalidArgument: an argument is invalid.
@@ -869,11 +875,12 @@ class Client:
             check_buffer_bytes(buffer_bytes),
             span_ms("max_stall", max_stall, MAX_DELAY_MS),
             *self._seams.process(),
+            slots=0 if slots is None else check_count("slots", slots, 1, MAX_CREDITS),
         )
         runtime_s = None
         if max_runtime is not None:
             runtime_s = span_ms("max_runtime", max_runtime, MAX_DELAY_MS) / 1000
-        inbox = Inbox(check_credits(credits), runtime_s, self._isolation)
+        inbox = Inbox(check_credits(credits), runtime_s, self._isolation, options.slots)
         membership = Membership(self._cluster, lambda: next(self._subscriptions), options, inbox)
         membership.begin(self._tasks)
         self._inboxes.append(inbox)
@@ -1005,6 +1012,23 @@ class Client:
         check_name("topic", topic)
         check_name("group", group)
         return (await self._cluster.call(m.ResumeGroup(0, topic, group))).controls
+
+    async def evict_member(self, topic: str, group: str, member: str) -> None:
+        """Disconnect a member that is frozen or gone, so that its events go to the other members.
+
+        `member` is the `member` of a `GroupMember`. A process that is alive joins again.
+
+        Raises:
+            NotFound: no such topic, group or connected member.
+            Conflict: the cluster is below feature level 5.
+        """
+        check_name("topic", topic)
+        check_name("group", group)
+        if not (isinstance(member, str) and 0 < len(member) <= MAX_MEMBER_CHARS):
+            raise InvalidArgument(
+                f"member must be the name of a group's member, not {member!r:.40}"
+            )
+        await self._cluster.call(m.EvictMember(0, topic, group, member))
 
     async def update_group(
         self,

@@ -128,7 +128,8 @@ def _reply(data: bytes) -> Feature:
 def _read(message: Any) -> int | None:
     match message:
         case m.Deliver():
-            chunk = Chunk(message, SimpleNamespace(account=None))  # It is never acked.
+            attachment = SimpleNamespace(account=None, starts=None, age_s=0)  # Nothing is acked.
+            chunk = Chunk(message, attachment)
             return min(
                 5, len([chunk.positions[i] + chunk.attempts[i] for i in range(chunk.batch.count)])
             )

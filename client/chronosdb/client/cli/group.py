@@ -86,9 +86,7 @@ def resume(app: App, topic: str, name: str) -> None:
 @click.argument("name", metavar="GROUP")
 @click.option("--rate", type=float, help="Most deliveries per second, to all members together.")
 @click.option("--concurrency", type=int, help="Most unacked events, in all members together.")
-@click.option(
-    "--key-rate", type=float, help="Most deliveries per second of each key (fair groups)."
-)
+@click.option("--key-rate", type=float, help="Most starts per second of each key (fair groups).")
 @click.option("--key-concurrency", type=int, help="Most unacked events of each key (fair groups).")
 @click.option(
     "--set",
@@ -122,6 +120,24 @@ def update(
     changes, names = check_group_settings(given, reset)
     controls = app.run(lambda db: db.update_group(topic, name, reset=names, **changes))
     _show_controls(app, topic, name, controls)
+
+
+@group.command()
+@click.argument("topic")
+@click.argument("name", metavar="GROUP")
+@click.argument("member")
+@pass_app
+def evict(app: App, topic: str, name: str, member: str) -> None:
+    """Disconnect a member that is frozen or gone, so that its events go to the other members.
+
+    MEMBER is a name from `chronos group show` or `chronos cluster status`. Its running jobs start
+    again elsewhere, unless the process is alive and reconnects at once.
+    """
+    app.run(lambda db: db.evict_member(topic, name, member))
+    if app.json:
+        app.output.json({"topic": topic, "group": name, "member": member, "evicted": True})
+    else:
+        app.output.text([f'member "{member}" was evicted from group "{name}" of topic "{topic}"'])
 
 
 group.add_command(group_events.events)
@@ -192,12 +208,21 @@ def show(app: App, topic: str, name: str) -> None:
         ],
     )
     app.output.text([""])
-    columns = ("member", "client", "partitions", "leased", "credits", "host", "pid")
+    columns = ("member", "client", "partitions", "leased", "credits", "host", "pid", "name")
     rows = [
-        (m.id, m.client, ",".join(map(str, m.partitions)), m.leased, m.credits, m.host, m.pid or "")
+        (
+            m.id,
+            m.client,
+            ",".join(map(str, m.partitions)),
+            m.leased,
+            m.credits,
+            m.host,
+            m.pid or "",
+            m.member,
+        )
         for m in info.members
     ]
-    shown = None if any(member.host for member in info.members) else -2
+    shown = None if any(member.host for member in info.members) else -3
     app.output.table(columns[:shown], [row[:shown] for row in rows])
 
 

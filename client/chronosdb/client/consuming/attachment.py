@@ -15,6 +15,7 @@ from chronosdb.client.consuming.credits import NodeCredits
 from chronosdb.client.consuming.node_clock import NodeClock
 from chronosdb.client.consuming.outcomes import Verdict
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
+from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.network.connection import Connection, Sink
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.wire import messages as m
@@ -43,6 +44,7 @@ class SubscriptionOptions:
     stall_ms: int = 0
     host: str = ""
     pid: int = 0
+    slots: int = 0
 
 
 class Source(NamedTuple):
@@ -78,6 +80,10 @@ class Attachment:
         self.detached = False
         self.clock = NodeClock()
         self.clock.observe(connection.welcome.server_ms, connection.opened_s)
+        #: None unless starts are announced to this node.
+        self.starts: Starts | None = None
+        #: How long the delivery that is being read has waited since the node sent it.
+        self.age_s = 0.0
         self.subscription = subscription
         #: The runs and response future of each Ack that is queued but not yet encoded.
         self._queued_acks: dict[Source, tuple[list[Run], ResponseFuture]] = {}
@@ -123,6 +129,7 @@ class Attachment:
                 inquiries=True,
                 resumes=True,
                 holds_nothing=holds_nothing,
+                slots=options.slots,
             )
         )
 

@@ -17,7 +17,8 @@ OPEN: Final = 0
 SETTLED: Final = 1
 EXPIRED: Final = 2
 
-#: The suspicion level of an event that must run alone; see `DeliverSuspects`.
+#: The suspicion levels of events that need a claim, and that must also run alone; see `DeliverSuspects`.
+CLAIMED: Final = 1
 ISOLATED: Final = 2
 
 
@@ -37,6 +38,7 @@ class Chunk:
         "lease_s",
         "marks",
         "nbytes",
+        "number",
         "offsets",
         "partition",
         "positions",
@@ -47,6 +49,7 @@ class Chunk:
         "sent_ms",
         "since_ms",
         "source",
+        "starts",
         "suspicion",
     )
 
@@ -59,6 +62,9 @@ class Chunk:
         self.attachment = attachment
         #: The credits that the events use. They stay with the node that delivered them.
         self.account = attachment.account
+        #: The number of the first event among those of `starts`, which announces them.
+        self.starts = attachment.starts
+        self.number = 0 if self.starts is None else self.starts.received
         #: Whether only the started events have kept their leases.
         self.has_moved = False
         self.partition = message.partition
@@ -78,8 +84,12 @@ class Chunk:
         self.handed = 0
         self.end = count
         self.lease_s = message.lease_ms / 1000
-        #: One byte per event, or empty if no event is suspected of crashing a consumer.
+        #: One byte per event, or empty if no event needs a claim.
         self.suspicion = message.suspicion if isinstance(message, m.DeliverSuspects) else b""
+        if attachment.age_s > self.lease_s / 2 and attachment.cooperative:
+            # The process was frozen, or the node's clock has stepped back. Only the node knows
+            # whether the leases still hold.
+            self.suspicion = bytes(max(level, CLAIMED) for level in self.suspicion or self.marks)
         #: The events that left the buffer, and wait for the response to a claim.
         self.claiming: set[int] = set()
         #: The events that the application has only prefetched. Other threads may remove some.

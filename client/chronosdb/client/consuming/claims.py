@@ -1,4 +1,8 @@
-"""Claims: telling the node before a handler starts an event that may have crashed a consumer."""
+"""Claims: asking the node before a handler starts an event.
+
+An event needs that if it may have crashed a consumer, if its key has a rate, or if its lease may have
+ended before it was read.
+"""
 
 from __future__ import annotations
 
@@ -51,4 +55,6 @@ async def _refused(part: Slice) -> list[int]:
         with suppress(ChronosError):  # The node redelivers events that are not claimed.
             reply = await chunk.attachment.claim(chunk.source, runs, attempt).wait(m.Claimed)
             granted += decode_runs(reply.runs)
+            if reply.runs and chunk.attachment.age_s > chunk.lease_s / 2:
+                chunk.attachment.clock.doubt()  # The delivery was not as old as it looked.
     return [i for i in suspects if not any(a <= chunk.positions[i] < b for a, b in granted)]

@@ -25,7 +25,7 @@ class Settler(Protocol):
     supervised: bool
 
     async def claim(self, event: Slice) -> bool:
-        """Ask the node whether a reserved event that may have crashed a consumer may start."""
+        """Tell the node that a reserved event is about to start, and return whether it may."""
 
     async def ack_if_leased(self, event: Slice) -> bool:
         """Acknowledge a delivery unless its lease has ended, and tell whether it had not."""
@@ -139,6 +139,8 @@ class Delivery(EventView[Chunk], eq=False, gc=False):
         is_reserved = index in chunk.reserved
         needs_claim = is_reserved and any(chunk.suspicion[index : index + 1])
         if needs_claim or not chunk.is_leased(index):
+            return False
+        if is_reserved and chunk.starts and not chunk.starts.try_start(chunk.number + index):
             return False
         chunk.reserved.discard(index)
         # The event loop may be giving up the reserved events just now. Only it can tell then.

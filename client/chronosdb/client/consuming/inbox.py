@@ -15,6 +15,7 @@ from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.leases import Leases
 from chronosdb.client.consuming.runs import Run, runs_of
+from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.runtime.errors import to_error, to_failed
 from chronosdb.client.runtime.log import log
 from chronosdb.client.runtime.signal import Signal
@@ -31,7 +32,14 @@ class Inbox:
         capacity: int,
         max_runtime_s: float | None = None,
         isolation: IsolationLock | None = None,
+        slots: int = 0,
     ) -> None:
+        #: How many events the application works on at once; 0 if it does not say.
+        self._slots = slots
+        #: Fires when starts are being announced, which is then watched for a while.
+        self.announcing = Signal()
+        #: Tells whether an application that waits for an event could also start it.
+        self.has_free_slot: Callable[[], bool] = lambda: True
         self.credits = Credits(capacity)
         self.leases = Leases(max_runtime_s)
         self.activity = ActivityTracker()
@@ -71,7 +79,7 @@ class Inbox:
     def is_idle(self) -> bool:
         """Whether the application could start an event now, and none is buffered."""
         wants_event = self.waiting > 0 or self._unserved
-        return wants_event and not self._chunks and self._isolated is None
+        return wants_event and not self._chunks and self._isolated is None and self.has_free_slot()
 
     def drop(self, account: NodeCredits) -> None:
         """Discard the events buffered from one node. They will be redelivered."""
@@ -79,6 +87,45 @@ class Inbox:
             self._truncate(chunk, chunk.handed)
         self.credits.detach(account)
         self.leases.orphans.update(chunk for chunk in self.leases if chunk.account is account)
+
+    def drop_from(self, starts: Starts, first: int) -> None:
+        """Discard the unstarted events that a node has taken back, from the number `first` on."""
+        for chunk in self.leases:
+            if chunk.starts is not starts or (cut := max(0, first - chunk.number)) >= chunk.end:
+                continue
+            if chunk.handed < chunk.end:
+                self._truncate(chunk, max(cut, chunk.handed))
+            unstarted = [
+                index
+                for index in range(cut, chunk.handed)
+                if index in chunk.reserved or chunk.number + index >= starts.started
+            ]
+            self._free(chunk, sum(chunk.lose(index, index + 1) for index in unstarted))
+
+    def prepare_starts(self, limit: int) -> bool:
+        """Announce the next events if `take` has to wait for that, and return whether it has to."""
+        if not self._chunks or (starts := (chunk := self._chunks[0]).starts) is None:
+            return False
+        number = chunk.number + chunk.handed
+        if number < starts.announced and starts.now_s() < starts.fresh_until_s:
+            return False
+        starts.prepare(number, max(limit, self._slots - self.credits.held))
+        self.announcing.fire()
+        return True
+
+    def starts_ready(self) -> None:
+        """Wake the tasks that wait for an announcement."""
+        self._notify()
+
+    def defer(self, starts: Starts) -> None:
+        """Let the events of other nodes go before those of a node that does not answer."""
+        self._chunks = deque(sorted(self._chunks, key=lambda chunk: chunk.starts is starts))
+        if self._chunks and self._chunks[0].starts is not starts:
+            self._notify()
+
+    async def changed(self) -> None:
+        """Wait until events arrive, may start or end, without counting as idle."""
+        await self._changed.wait()
 
     def move(self, chunk: Chunk, attachment: Attachment) -> dict[int, float]:
         """Move the live leases of a batch's started events to another node, and give up the others.
@@ -183,8 +230,11 @@ class Inbox:
             self.leases.stale = False
             self._notify()
 
-    def take(self, limit: int, now_s: float) -> list[Slice]:
-        """Remove and return up to `limit` buffered deliveries that may be started now."""
+    def take(self, limit: int, now_s: float, *, reserves: bool = False) -> list[Slice]:
+        """Remove and return up to `limit` buffered deliveries that may be started now.
+
+        An application that `reserves` them announces each one when it starts it.
+        """
         self.activity.record()
         taken: list[Slice] = []
         while limit and self._chunks and self._isolated is None:
@@ -198,8 +248,15 @@ class Inbox:
                 if stop == start:
                     self._skip_expired(chunk, now_s)
                     continue
+            starts = None if reserves else chunk.starts
+            if starts is not None:
+                stop = min(stop, starts.announced - chunk.number)
+                if stop <= start or now_s >= starts.fresh_until_s:
+                    break
             if chunk.suspicion and (stop := self._isolate(chunk, start, stop)) == start:
                 break
+            if starts is not None:
+                starts.started = chunk.number + stop
             self._hand_out(chunk, stop, now_s)
             taken.append(Slice(chunk, start, stop))
             limit -= stop - start

@@ -88,7 +88,11 @@ class Leases:
 
     def begin(self, chunk: Chunk, now_s: float) -> None:
         """Start tracking the ack deadline of a batch of events received at time `now_s`."""
-        self._by_chunk[chunk] = _Lease(now_s, now_s + chunk.lease_s, now_s + chunk.lease_s)
+        until_s = now_s + chunk.lease_s
+        # The lease began when the node sent the events. Much older ones need a claim anyway.
+        age_s = chunk.attachment.age_s
+        sent_until_s = until_s - age_s if age_s <= chunk.lease_s / 2 else until_s
+        self._by_chunk[chunk] = _Lease(now_s, sent_until_s, until_s)
         self.stale = False
 
     def check(self, chunk: Chunk) -> None:

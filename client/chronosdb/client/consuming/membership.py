@@ -45,6 +45,8 @@ FIRST_REFRESH_S: Final = 0.5
 ROTATION_S: Final = 0.1
 #: The delay before the nodes are told that the application waits for events.
 IDLE_S: Final = 0.1
+#: How long an announced event may wait for its handler, and others for its announcement.
+STARTS_S: Final = 0.1
 #: A leader that leaves a keepalive ping unanswered for this long may have been replaced.
 SILENT_S: Final = 0.5
 
@@ -103,6 +105,8 @@ class Membership:
                     tasks.start_soon(self._keep_leases)
                     tasks.start_soon(self._report_idleness)
                     tasks.start_soon(self._close_on_request)
+                    if self._options.slots:
+                        tasks.start_soon(self._watch_starts)
                     tasks.start_soon(self._inbox.end_isolations)
                     tasks.start_soon(self.acks.run)
                     await self._keep_subscriptions(tasks)
@@ -308,6 +312,21 @@ class Membership:
             if self._inbox.is_idle:
                 for subscription in self._subscriptions.values():
                     subscription.report_idle()
+
+    async def _watch_starts(self) -> None:
+        """Retract the announcements that the handlers have not kept, and pass over silent nodes."""
+        while True:
+            await self._inbox.announcing.wait()
+            is_busy = True
+            while is_busy:
+                began_s = anyio.current_time()
+                await anyio.sleep(STARTS_S)
+                is_busy = False
+                for starts in filter(None, (one.starts for one in self._attachments())):
+                    starts.retract(began_s)
+                    if starts.waiting_since_s is not None and starts.waiting_since_s <= began_s:
+                        self._inbox.defer(starts)
+                    is_busy |= starts.is_ahead or starts.waiting_since_s is not None
 
     async def _close_on_request(self) -> None:
         await self._inbox.closing.wait()

@@ -1,4 +1,4 @@
-"""An estimate of a node's wall clock, which decides when buffered events expire."""
+"""An estimate of a node's wall clock, which tells when events expire and how old messages are."""
 
 from __future__ import annotations
 
@@ -13,11 +13,15 @@ class NodeClock:
         self._offset_ms = -math.inf
         self._doubted = False
 
-    def observe(self, sent_ms: int, received_s: float) -> None:
-        """Record that a message sent at node time `sent_ms` arrived at loop time `received_s`."""
+    def observe(self, sent_ms: int, received_s: float) -> float:
+        """Record that a message sent at node time `sent_ms` was read at loop time `received_s`.
+
+        Return by how many seconds it was delayed, compared with the message that was delayed least.
+        """
         offset_ms = sent_ms - received_s * 1000
         if self._doubted or offset_ms > self._offset_ms:
             self._offset_ms, self._doubted = offset_ms, False
+        return (self._offset_ms - offset_ms) / 1000
 
     def doubt(self) -> None:
         """Let the next message replace the estimate, in case the node's clock was set back."""

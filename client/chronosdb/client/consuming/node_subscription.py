@@ -12,7 +12,9 @@ from anyio.lowlevel import checkpoint_if_cancelled
 from chronosdb.client.consuming.attachment import Attachment, SubscriptionOptions
 from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.resuming import Resumer
+from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.network.cluster import Cluster
+from chronosdb.client.network.connection import Push
 from chronosdb.client.network.future import ResponseFuture
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.wire import messages as m
@@ -152,34 +154,46 @@ class NodeSubscription:
                 await anyio.sleep(min(delay_s, _RECONNECT_POLL_S) if is_down else delay_s)
         raise AssertionError("unreachable: the backoff sequence is infinite")
 
-    async def _subscribe(self, attachment: Attachment) -> Attachment:
-        def receive(message: m.Deliver | m.Reclaim | m.Inquire | m.AskLeases) -> None:
-            if isinstance(message, m.Deliver):
-                attachment.idle = False
-                attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
-                self._resumer.receive(message, attachment)
-            elif isinstance(message, m.Inquire):
-                self._answer(attachment, message)
-            elif isinstance(message, m.Reclaim):
-                attachment.idle = False
-                # In an ordered group, the partition has moved to another member.
-                self._inbox.share(message.partition, keep_half=self._options.mode != "ordered")
-                self._inbox.maybe_idle.set()
-                self.return_credits()
-            else:
-                # Acks go to the cached leader, and no notice of a change reaches an absent client.
-                partition = Partition(self._options.topic, message.partition)
-                self._cluster.note_leader(partition, attachment.connection)
-                self._resumer.answer(attachment, message)
-                if self._inbox.leases.orphans:
-                    self._changed()  # The former leader may not be needed any more.
-                self._inbox.on_freed()
+    def _receive(self, attachment: Attachment, message: Push) -> None:
+        if isinstance(message, m.Deliver):
+            attachment.idle = False
+            age_s = attachment.clock.observe(message.sent_ms, attachment.connection.received_s)
+            attachment.age_s = age_s
+            self._resumer.receive(message, attachment)
+            if (starts := attachment.starts) is not None:
+                starts.received += len(message.attempts) // 2
+                starts.note_delivery(age_s)
+        elif isinstance(message, m.TakenBack):
+            self._drop_taken_back(attachment, message.first)
+        elif isinstance(message, m.Inquire):
+            self._answer(attachment, message)
+        elif isinstance(message, m.Reclaim):
+            attachment.idle = False
+            # In an ordered group, the partition has moved to another member.
+            self._inbox.share(message.partition, keep_half=self._options.mode != "ordered")
+            self._inbox.maybe_idle.set()
+            self.return_credits()
+        else:
+            # Acks go to the cached leader, and no notice of a change reaches an absent client.
+            partition = Partition(self._options.topic, message.partition)
+            self._cluster.note_leader(partition, attachment.connection)
+            self._resumer.answer(attachment, message)
+            if self._inbox.leases.orphans:
+                self._changed()  # The former leader may not be needed any more.
+            self._inbox.on_freed()
 
+    async def _subscribe(self, attachment: Attachment) -> Attachment:
         if self._options.mode == "fair" and attachment.connection.welcome.feature_level < 2:
             raise Conflict("a fair group needs feature level 2: upgrade ChronosDB on the nodes")
+        connection = attachment.connection
+        if self._options.slots and connection.welcome.feature_level >= m.Starting.level:
+            attachment.starts = Starts(
+                connection, self._number, attachment.clock, self._inbox.starts_ready
+            )
         # Set up first: deliveries can arrive in the same read as the confirmation.
         self.attachment = attachment
         granted = 0 if self._inbox.closing.is_set else self._inbox.credits.attach(self.account)
+        receive = partial(self._receive, attachment)
         leave = partial(self._unsubscribe, attachment, "interrupted")
         await attachment.subscribe(
             self._options, granted, receive, leave, holds_nothing=self._resumer.holds_nothing
@@ -190,6 +204,14 @@ class NodeSubscription:
             self._changed()
             self.return_credits()
         return attachment
+
+    def _drop_taken_back(self, attachment: Attachment, first: int) -> None:
+        if attachment.starts is not None:
+            attachment.idle = False
+            self._inbox.drop_from(attachment.starts, first)
+            attachment.starts.confirm_taken_back()
+            self._inbox.maybe_idle.set()
+            self.return_credits()
 
     def _answer(self, attachment: Attachment, inquiry: m.Inquire) -> None:
         if inquiry.release:

@@ -41,6 +41,8 @@ _PAUSE_EVERY_S: Final = 0.05
 _PAUSE_S: Final = 0.001
 #: How long a claim may outlast the timeout of `receive`. Otherwise short polls would never succeed.
 _CLAIM_GRACE_S: Final = 1.0
+#: How long an announcement of starts may outlast the timeout of `receive` or `poll`.
+_ANNOUNCE_S: Final = 0.25
 #: How long a reserved event waits for its claim, before it is returned to the group.
 _RESERVED_CLAIM_S: Final = 10.0
 _LEFT_BEHIND: Final = "the lease ended with a leader change or a lost connection"
@@ -104,8 +106,12 @@ class Subscription:
         inbox, now_s = self._inbox, anyio.current_time()
         if self.interruptions.held:
             self.interruptions.resume()
+        if not reserve and inbox.prepare_starts(limit):
+            with anyio.move_on_after(_ANNOUNCE_S):
+                await inbox.changed()
+            now_s = anyio.current_time()
         inbox.check()
-        granted = taken = [] if inbox.closed else self._take(limit, now_s)
+        granted = taken = [] if inbox.closed else self._take(limit, now_s, reserves=reserve)
         if reserve:
             for chunk, start, stop in taken:
                 chunk.reserved.update(range(start, stop))
@@ -115,6 +121,8 @@ class Subscription:
         batch = DeliveryBatch(self, granted)
         if len(batch) < limit:
             more = bool(taken and (inbox.credits.buffered or inbox.closed))
+            if not (reserve or more):
+                inbox.prepare_starts(limit)
             inbox.watch(on_ready or (lambda: None), ready=more)
         return batch
 
@@ -165,22 +173,28 @@ class Subscription:
                 if anyio.current_time() >= deadline_s:
                     break
             elif deadline_s == math.inf:
+                inbox.prepare_starts(limit)
                 await inbox.wait()
-            else:
-                with anyio.CancelScope(deadline=deadline_s) as scope:
-                    await inbox.wait()
-                if scope.cancelled_caught:
-                    break
+            elif not await self._wait_until(deadline_s, limit):
+                break
             self._yielded_s = anyio.current_time()
         inbox.check()
         return []
+
+    async def _wait_until(self, deadline_s: float, limit: int) -> bool:
+        """Wait until there may be events to take, and return False if the deadline comes first."""
+        if self._inbox.prepare_starts(limit):
+            deadline_s += _ANNOUNCE_S
+        with anyio.CancelScope(deadline=deadline_s) as scope:
+            await self._inbox.wait()
+        return not scope.cancelled_caught
 
     def take(self, limit: int) -> list[Slice]:
         """Remove and return up to `limit` buffered deliveries."""
         return self._take(limit, anyio.current_time())
 
-    def _take(self, limit: int, now_s: float) -> list[Slice]:
-        taken = self._inbox.take(limit, now_s)
+    def _take(self, limit: int, now_s: float, *, reserves: bool = False) -> list[Slice]:
+        taken = self._inbox.take(limit, now_s, reserves=reserves)
         # If the buffer is now empty, send deferred grants. Otherwise an application that settles
         # nothing further would wait forever.
         self._membership.return_credits()
@@ -195,9 +209,20 @@ class Subscription:
             self._membership.return_credits()
 
     async def claim(self, event: Slice) -> bool:
-        """Ask the node whether a reserved suspect may start; see `Delivery.start`."""
-        event.chunk.reserved.discard(event.start)
-        return bool(await self._claim([event], anyio.current_time() + _RESERVED_CLAIM_S))
+        """Announce a reserved event, and claim it if it needs that; see `Delivery.start`."""
+        chunk, index, _ = event
+        deadline_s = anyio.current_time() + _RESERVED_CLAIM_S
+        while (starts := chunk.starts) and not starts.try_start(chunk.number + index):
+            if not chunk.is_leased(index) or anyio.current_time() >= deadline_s:
+                self._inbox.release(chunk, (index,), "unstarted")
+                self._settle((event,))
+                return False
+            starts.prepare(chunk.number + index, 1)
+            self._inbox.announcing.fire()
+            with anyio.move_on_after(_ANNOUNCE_S):
+                await self._inbox.changed()
+        chunk.reserved.discard(index)
+        return bool(await self._claim([event], deadline_s))
 
     async def ack_if_leased(self, event: Slice) -> bool:
         """Acknowledge an event unless its lease has ended; see `Delivery.start`."""

@@ -56,8 +56,10 @@ LOAN_PAUSE_S: Final = 0.1
 
 #: Builds a request from its request number.
 RequestFactory: TypeAlias = Callable[[int], m.Message]
+#: What a node sends to a subscription of its own accord.
+Push: TypeAlias = m.Deliver | m.Reclaim | m.Inquire | m.AskLeases | m.TakenBack
 #: Receives a subscription's deliveries; raises ProtocolError if they are invalid.
-Sink: TypeAlias = Callable[[m.Deliver | m.Reclaim | m.Inquire | m.AskLeases], None]
+Sink: TypeAlias = Callable[[Push], None]
 
 #: Receives a replay stream's messages; raises ProtocolError if they are invalid.
 ReplaySink: TypeAlias = Callable[[m.Replayed | m.ReplayEnd], None]
@@ -88,6 +90,8 @@ class Connection:
         self._leavers: dict[int, Callable[[], object]] = {}
         #: Whether a write is unfinished, so that the stream may end inside a frame.
         self._writing = False
+        #: The callbacks for the end of that write.
+        self._after_write: list[Callable[[], None]] = []
         #: Invariant: holds exactly the open replay streams; empty once the connection is lost.
         self._replays: dict[int, ReplaySink] = {}
         self._last_request = _NO_REQUEST
@@ -153,6 +157,10 @@ class Connection:
         """
         if self._loss is None:
             self._outbox.push(lambda: self._encode(make()))
+
+    def after_write(self, callback: Callable[[], None]) -> None:
+        """Have `callback` called once the message that is being built has left this process."""
+        self._after_write.append(callback)
 
     def bind(self, subscription: int, sink: Sink, leave: Callable[[], object]) -> None:
         """Register the callback `sink` to receive the events delivered for a subscription id.
@@ -340,6 +348,8 @@ class Connection:
                 await self._stream.send(data)
                 self._writing = False
                 self._sent_s = anyio.current_time()
+                while self._after_write:
+                    self._after_write.pop(0)()
 
     async def _end_loan(self, loan: Loan) -> None:
         unread = await loan.end()
@@ -378,7 +388,7 @@ class Connection:
 
     def _dispatch(self, message: m.Message) -> None:
         match message:
-            case m.Deliver() | m.Reclaim() | m.Inquire() | m.AskLeases():
+            case m.Deliver() | m.Reclaim() | m.Inquire() | m.AskLeases() | m.TakenBack():
                 # Deliveries that arrive after unsubscribing are dropped and redelivered.
                 if sink := self._sinks.get(message.subscription):
                     sink(message)

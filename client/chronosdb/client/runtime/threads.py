@@ -10,7 +10,7 @@ from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, closing, suppress
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
 
 from anyio.lowlevel import current_token
 from typing_extensions import override
@@ -131,6 +131,14 @@ def loop_scheduler() -> Callable[[Callable[[], object]], None]:
             native(callback)
 
     return schedule
+
+
+def loop_clock() -> Callable[[], float]:
+    """Return a function that reads the running event loop's clock. It is safe in any thread."""
+    loop: Any = current_token().native_token
+    if hasattr(loop, "time"):
+        return cast("Callable[[], float]", loop.time)
+    return cast("Callable[[], float]", sys.modules["trio"].lowlevel.current_clock().current_time)
 
 
 class Promise(Generic[T]):

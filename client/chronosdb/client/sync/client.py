@@ -209,6 +209,7 @@ class SyncClient(SyncWrapper[Client]):
     create_group = blocking(Client.create_group)
     pause_group = blocking(Client.pause_group)
     resume_group = blocking(Client.resume_group)
+    evict_member = blocking(Client.evict_member)
     update_group = blocking(Client.update_group)
     group_events = streaming(Client.group_events)
     retry_now = blocking(Client.retry_now)
@@ -425,6 +426,7 @@ class SyncClient(SyncWrapper[Client]):
         max_runtime: Duration | None = None,
         buffer_bytes: int = BUFFER_BYTES,
         max_stall: Duration = 0,
+        slots: int | None = None,
     ) -> Iterator[SyncSubscription]:
         """Join a consumer group and yield an iterator of deliveries; see `Client.consume`."""
         subscription = self._wrapped.consume(
@@ -436,6 +438,7 @@ class SyncClient(SyncWrapper[Client]):
             max_runtime=max_runtime,
             buffer_bytes=buffer_bytes,
             max_stall=max_stall,
+            slots=slots,
         )
         with self._bridge.enter(subscription) as events:
             yield SyncSubscription(self._bridge, events)

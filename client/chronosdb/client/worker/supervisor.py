@@ -109,6 +109,7 @@ class Supervisor:
         log.info("stopped")
 
     async def _join_and_consume(self, handlers: Sequence[Handler]) -> None:
+        lowest = min(handler.priority for handler in handlers)
         async with AsyncExitStack() as stack:
             for handler in handlers:
                 if handler.group_rate is not None:
@@ -131,6 +132,8 @@ class Supervisor:
                     buffer_bytes=handler.buffer_bytes,
                     # The next call can take the GIL before the previous one's ack is written.
                     max_stall=2 * (handler.timeout_s + _LEASE_MARGIN_S),
+                    # An urgent handler needs its next events at hand, or others would slip in.
+                    slots=handler.concurrency * (2 if handler.priority > lowest else 1),
                 )
                 self._subscriptions.append(await stack.enter_async_context(subscription))
                 log.info("%s handles %s in group %s", handler.name, handler.topic, handler.group)

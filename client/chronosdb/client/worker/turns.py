@@ -13,6 +13,7 @@ from typing import Final, Self
 import anyio
 
 from chronosdb.client.consuming.delivery import Delivery
+from chronosdb.client.consuming.inbox import Inbox
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.runtime.signal import Signal
 from chronosdb.client.worker.handler import Handler
@@ -30,6 +31,8 @@ class Turns:
         self.line: dict[Lane, tuple[int, int]] = {}
         self.arrivals = count()
         self.changed = Signal()
+        #: The buffers of all lanes.
+        self.inboxes: list[Inbox] = []
 
 
 class Lane:
@@ -41,6 +44,8 @@ class Lane:
         self._events = events
         self._inbox = events._inbox  # noqa: SLF001 - not part of the public API
         self._running = 0
+        self._inbox.has_free_slot = lambda: turns.free > 0
+        turns.inboxes.append(self._inbox)
 
     def __aiter__(self) -> Self:
         return self
@@ -71,6 +76,9 @@ class Lane:
         self._running -= 1
         self._turns.free += 1
         self._turns.changed.fire()
+        if self._turns.free == 1:
+            for inbox in self._turns.inboxes:
+                inbox.maybe_idle.set()
 
     async def _wait_for_turn(self) -> None:
         """Wait until this lane is first and a call is free, or the subscription is closed."""

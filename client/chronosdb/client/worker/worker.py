@@ -40,6 +40,7 @@ _MAX_CONCURRENCY: Final = 10_000
 _MAX_SPAN_MS: Final = 30 * 24 * 60 * 60 * 1000
 #: The default number of events that are buffered besides those being handled.
 _PREFETCH: Final = 256
+#: The same for a fair group, whose node may be too old to send only what can start soon.
 _FAIR_PREFETCH: Final = 8
 #: Buffered events can start in a burst, so a handler with a `group_rate` buffers only this long.
 _GROUP_RATE_BUFFER_S: Final = 0.1
@@ -130,6 +131,7 @@ class Worker:
                 highest priority that has an event.
             strict_concurrency: Whether a `def` call that timed out keeps its place until it returns,
                 so that there are never more than `concurrency` calls. Its thread is not replaced.
+                In a group with a `concurrency` or `key_concurrency`, it keeps its event too.
 
         Raises:
             InvalidArgument: an argument is invalid, or the topic and group have a handler already.

@@ -1,0 +1,213 @@
+"""What a node does for I30. `tests/handlers` judges the starts of real workers."""
+
+from contextlib import asynccontextmanager
+
+import pytest
+import trio
+
+from chronosdb.client import Event, NotFound, Worker
+from chronosdb.contrib.celery.names import Names
+from chronosdb.node.groups.priority_topics import queue_topic
+from chronosdb.wire import messages as m
+from tests.node.groups.test_keyed import ids, publish
+from tests.support.http_api import Api
+from tests.support.in_process import topic_broker
+from tests.support.stopped_tasks import Process
+
+
+async def limited(db, topic="t", group="g", **limits):
+    await db.create_group(topic, group, mode="fair")
+    await db.update_group(topic, group, **limits)
+
+
+async def count_starts(db, topic="t", group="g"):
+    """Handle the events that can start within the next seconds, and count them."""
+    count = 0
+    async with db.consume(topic, group=group, mode="fair") as events:
+        while event := await events.receive(5):
+            await event.ack()
+            count += 1
+    return count
+
+
+async def test_a_rate_counts_starts_and_not_deliveries(db):
+    await limited(db, key_rate=1)
+    await db.publish_many("t", [Event(payload=b"", key=b"a")] * 9)
+    async with db.consume("t", group="g", mode="fair") as events:
+        await trio.sleep(10)
+        assert await events.receive(0) is not None
+        assert await events.receive(0.9) is None
+        assert await events.receive(0.2) is not None
+
+
+async def test_a_rate_outlasts_an_orderly_restart(node, db):
+    await limited(db, key_rate=0.01)
+    await db.publish_many("t", [Event(payload=b"", key=b"a" * 40)] * 3)
+    assert await count_starts(db) == 1
+    for _ in range(2):
+        await node.restart()
+        assert await count_starts(db) == 0
+    await trio.sleep(100)
+    assert await count_starts(db) == 1
+
+
+async def test_a_rate_outlasts_a_transfer_to_another_node(nodes):
+    [leader] = (await nodes.topic(partitions=1)).leaders
+    async with nodes.library() as db:
+        await limited(db, key_rate=0.01)
+        await db.publish_many("t", [Event(payload=b"", key=b"a")] * 3)
+        assert await count_starts(db) == 1
+        await nodes[leader].stop()
+        await nodes.wait_for_leaders()
+        assert await count_starts(db) == 0
+
+
+@pytest.mark.parametrize(("group", "topic"), [("celery", "t__p3"), ("django", "t.high")])
+async def test_a_priority_has_the_limits_of_its_queue_unless_it_has_its_own(db, group, topic):
+    await limited(db, "t", group, key_rate=0.001)
+    await db.create_topic(topic)
+    await db.create_group(topic, group, mode="fair")
+    await db.publish_many(topic, [Event(payload=b"", key=b"a")] * 9)
+    assert (await db.group(topic, group)).controls.key_rate == 0.001
+    assert await count_starts(db, topic, group) == 1
+    await db.update_group("t", group, key_rate=None, rate=0.001)
+    assert await count_starts(db, topic, group) == 1
+    await db.update_group(topic, group, rate=100)
+    assert await count_starts(db, topic, group) == 7
+
+
+def test_the_node_knows_the_names_of_celerys_priorities():
+    names = Names("shop")
+    assert queue_topic(names.queue("mail", 3), "celery") == names.queue("mail")
+    assert queue_topic(names.queue("mail", 3), "other") == names.queue("mail", 3)
+
+
+async def test_an_expired_event_uses_no_turn(node, client, db):
+    stale = Event(payload=b"", key=b"a", schedule_ts=node.now_ms - 9, expires_ts=node.now_ms - 1)
+    await db.publish_many("t", [stale] * 3)
+    await publish(client, "a0", "b0", "b1", "b2")
+    await client.subscribe(mode="fair", credit=1)
+    assert ids(await client.drain(100)) == ["a0"]
+
+
+async def subscribe_as_an_older_worker(client):
+    options = {"cooperative": True, "stall_ms": 600_000}
+    request = m.Subscribe(0, 1, "t", "g", "fair", "earliest", 256, "old", **options)
+    await client.call(request.numbered)
+
+
+async def test_an_older_worker_gets_few_events_of_a_fair_group_until_it_is_idle(client):
+    await publish(client, *(f"a{n}" for n in range(100)))
+    await subscribe_as_an_older_worker(client)
+    assert len(ids(await client.drain(50))) == 8
+    await client.post(m.Idle(1))
+    assert len(ids(await client.drain(50))) == 8
+
+
+@asynccontextmanager
+async def freezable(node, consume):
+    """Run `consume(db)` as a process of its own."""
+    process = Process()
+
+    async def run():
+        with process.bearing():
+            async with node.library("frozen") as db:
+                await consume(db)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(run)
+        await trio.sleep(1)
+        yield process
+        nursery.cancel_scope.cancel()
+        process.go_on()
+
+
+def hanging_worker(mode=None):
+    worker = Worker()
+    worker.handler("t", group="g", mode=mode)(trio.sleep_forever)
+    return lambda db: worker.run(db, signals=False)
+
+
+@pytest.mark.parametrize("entrance", ["client", "http"])
+async def test_status_names_a_silent_member_until_it_is_evicted(node, db, entrance):
+    await db.publish("t", b"")
+    async with freezable(node, hanging_worker()) as process:
+        process.stop()
+        await trio.sleep(60)
+        [member] = (await db.group("t", "g")).members
+        status = await db.cluster.status()
+        assert not status.problems
+        [notice] = status.notices
+        assert notice.kind == "member_silent"
+        assert "'frozen-host' with pid 7" in notice.message
+        assert f"`chronos group evict t g {member.member}`" in notice.message
+        if entrance == "http":
+            await Api(node).post("/topics/t/groups/g/evict", 204, member=member.member)
+        else:
+            await db.evict_member("t", "g", member.member)
+        async with db.consume("t", group="g", mode="shared") as events:
+            assert (await events.receive(2)).attempt == 2
+        assert not (await db.cluster.status()).notices
+
+
+async def test_a_member_that_answers_again_is_no_longer_reported(node, db):
+    await db.publish("t", b"")
+    async with freezable(node, hanging_worker()) as process:
+        process.stop()
+        await trio.sleep(60)
+        process.go_on()
+        await trio.sleep(1)
+        assert not (await db.cluster.status()).notices
+
+
+async def test_an_eviction_reaches_every_node(nodes):
+    await nodes.topic()
+    async with nodes.library() as db, freezable(nodes, hanging_worker()) as process:
+        process.stop()
+        [member] = (await db.group("t", "g")).members
+        await db.evict_member("t", "g", member.member)
+        assert (await db.group("t", "g")).members == []
+        with pytest.raises(NotFound, match="has no connected member"):
+            await db.evict_member("t", "g", member.member)
+
+
+async def test_a_silent_member_of_an_ordered_group_loses_its_partition(node, db):
+    async with freezable(node, hanging_worker("ordered")) as process:
+        process.stop()
+        await db.publish_many("t", [Event(payload=b"1"), Event(payload=b"2")])
+        async with db.consume("t", group="g") as events:
+            assert (await events.receive(60)).payload == b"1"
+
+
+async def test_a_consumer_does_not_start_what_it_reads_after_its_lease(clock):
+    started = []
+
+    async def consume(db):
+        async with db.consume("t", group="g", mode="shared") as events:
+            async for event in events:
+                started.append(event)  # noqa: PERF401 - the loop never ends
+
+    async with (
+        topic_broker(clock, topic={"ack_timeout_ms": 2000}) as (node, _),
+        node.library() as db,
+        freezable(node, consume) as process,
+    ):
+        process.stop()
+        await db.publish("t", b"")
+        await trio.sleep(1)
+        async with db.consume("t", group="g", mode="shared") as events:
+            await (await anext(events)).ack()
+        process.go_on()
+        await trio.sleep(5)
+    assert started == []
+
+
+async def test_a_consumer_goes_on_after_the_nodes_clock_has_stepped_back(node, db):
+    async with db.consume("t", group="g", mode="shared") as events:
+        node.step_clock(-3_600_000)
+        await trio.sleep(2)
+        for _ in range(2):
+            await db.publish("t", b"", at=node.now_ms)
+            event = await events.receive(1)
+            assert event.attempt == 1
+            await event.ack()
