@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any, Final, Literal, NamedTuple, Self
 
-from chronosdb.client import Conflict, InvalidArgument
+from chronosdb.client import AuthError, Conflict, InvalidArgument, NotFound
 from chronosdb.client.sync import SyncClient
 
 log: Final = logging.getLogger("chronosdb.queues")
@@ -21,6 +22,13 @@ class Layout(NamedTuple):
 
     fair: bool = False
     partitions: int = 1
+
+    def like_queue(self, db: SyncClient, topic: str, queue_topic: str, group: str) -> Layout:
+        """Make a new priority fair if its queue is, so that the queue's limits per key apply to it."""
+        if self.fair or queue_topic == topic:
+            return self
+        is_fair = _mode(db, queue_topic, group) == "fair" and _mode(db, topic, group) is None
+        return self._replace(fair=is_fair)
 
     def create_group(self, db: SyncClient, topic: str, group: str) -> Literal["fair"] | None:
         """Create a group unless it exists. Return the mode if it was asked for, and the group has it."""
@@ -61,6 +69,13 @@ class Layouts:
     def of(self, queue: str) -> Layout:
         """Return a queue's layout."""
         return Layout(**{name: value for name, own, value in self._given if own in {None, queue}})
+
+
+def _mode(db: SyncClient, topic: str, group: str) -> str | None:
+    """Return a group's mode, or None if it does not exist or may not be seen."""
+    with suppress(NotFound, AuthError):
+        return next((one.mode for one in db.groups(topic) if one.name == group), None)
+    return None
 
 
 def _check(name: str, value: object) -> None:

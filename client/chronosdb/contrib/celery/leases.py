@@ -33,7 +33,7 @@ Identity: TypeAlias = tuple[str, int, int, int]
 class Feed:
     """A subscription to one topic, for the consumer with the given `tag`.
 
-    If that `reserves` its messages, it calls `Leases.start` before it works on one.
+    A consumer with `slots` reserves its messages, and calls `Leases.start` before it works on one.
     """
 
     def __init__(
@@ -46,10 +46,10 @@ class Feed:
         *,
         mode: Literal["shared", "fair"],
         wake: Callable[[], None],
-        reserves: bool = False,
+        slots: int | None = None,
     ) -> None:
         self.topic, self.tag, self.rank, self.capacity = topic, tag, rank, capacity
-        self.reserves = reserves
+        self.reserves = slots is not None
         #: Whether a poll may return events.
         self.ready = True
         self._wake = wake
@@ -62,6 +62,7 @@ class Feed:
                 credits=capacity,
                 max_runtime=_MAX_RUNTIME,
                 max_stall=_MAX_STALL,
+                slots=slots,
             )
         )
 
@@ -145,6 +146,10 @@ class Leases:
 
     def subscribe(self, topic: str, tag: str, rank: tuple[int, int], *, reserves: bool) -> None:
         """Consume a topic. The feeds of the lowest rank are served first, and equal ones in turn."""
+        # A more urgent feed needs its next messages at hand, or the others would slip in. One may
+        # be added at any time, so only a feed that is behind another can do without.
+        is_behind = any(feed.rank < rank for feed in self._feeds)
+        slots = min(self._prefetch * (1 if is_behind else 2), self._capacity)
         feed = Feed(
             self._db,
             topic,
@@ -153,7 +158,7 @@ class Leases:
             self._capacity,
             mode=self._mode(topic),
             wake=self._wake,
-            reserves=reserves,
+            slots=slots if reserves else None,
         )
         self._feeds.append(feed)
         self._wake()

@@ -73,7 +73,7 @@ class Queues:
         """Create a band's topic and group unless they exist, and return the topic's name."""
         topic = self._names.queue(queue, band)
         self._bindings.add(Binding("", "direct", queue, queue))
-        layout = self.layouts.of(queue)
+        layout = self.layouts.of(queue).like_queue(self._db, topic, self._names.queue(queue), GROUP)
         ensure_topic(self._db, topic, {**_SETTINGS, "partitions": layout.partitions})
         # Without a group, retention would not wait for the first worker.
         mode = group_mode(self._db, topic)

@@ -70,6 +70,7 @@ class Topics:
             )
         if topic != self.results:
             with suppress(AuthError):  # Without a group, retention would not wait for a worker.
+                layout = layout.like_queue(self.db, topic, self.of(self._queue_of(topic), 0), GROUP)
                 self.modes[topic] = layout.create_group(self.db, topic, GROUP)
         self._created.add(topic)
 
