@@ -7,7 +7,7 @@ import { lostReceipts, RECEIPTS_MAX, type Group } from "./group.js";
 
 export interface Lease {
   readonly event: Delivery;
-  /** 1: it may have killed a worker, and must be claimed. 2: it must also run alone. */
+  /** 1: it must be claimed. 2: it may have killed a worker, and must also run alone. */
   readonly suspicion: number;
   /** The times here are those of `performance.now()`. */
   readonly receivedAt: number;
@@ -23,6 +23,8 @@ const EXTENSION_MS_MAX = 12 * 3_600_000;
 const TICK_MS_MAX = 250;
 /** A new leader withholds an event for its `lease_grace`, and a renewal in that time keeps it. */
 const RENEWAL_MS_MAX = 1500;
+/** A delivery that is older than this when it is read is claimed before it starts. */
+const STALE_MS = 1000;
 
 export class Leases {
   readonly #group: Group;
@@ -39,8 +41,12 @@ export class Leases {
   /**
    * Keep a delivery's lease until it is dropped. Return undefined if the event is already held:
    * if a new leader delivers it again, the call that has it continues on the new lease.
+   * `askedAt` is when its pull began.
    */
-  hold({ receipt, suspicion = 0, ...delivery }: Schemas["Delivery"]): Lease | undefined {
+  hold(
+    { receipt, suspicion = 0, sent_ts: sentTs, ...delivery }: Schemas["Delivery"],
+    askedAt: number,
+  ): Lease | undefined {
     const receivedAt = performance.now();
     const times = term(receivedAt, delivery.lease_ms);
     this.#tickWithin(delivery.lease_ms / 20);
@@ -51,6 +57,7 @@ export class Leases {
     }
     const event: Delivery = decodeContent(withId(delivery));
     if (!this.#group.isCooperative && event.attempt >= SUSPECT_ATTEMPT) suspicion = 1;
+    if (mayBeStale(sentTs, receivedAt - askedAt, event.lease_ms)) suspicion ||= 1;
     const lease = { event, suspicion, receivedAt, receipt, ...times };
     this.#held.set(placeOf(event), lease);
     return lease;
@@ -137,6 +144,15 @@ export class Leases {
 /** Return the times of a lease that begins at `from`. At least two thirds are left to renew it. */
 function term(from: number, ms: number): Pick<Lease, "renewAt" | "endsAt"> {
   return { renewAt: from + Math.min(ms / 3, RENEWAL_MS_MAX), endsAt: from + ms };
+}
+
+/**
+ * Whether a delivery may have waited so long, as in the socket of a frozen process, that its lease
+ * is over. It is no older than its pull. A wrong clock on either side only costs a claim.
+ */
+function mayBeStale(sentTs: number | undefined, pullMs: number, leaseMs: number): boolean {
+  const ageMs = sentTs === undefined ? 0 : Math.abs(Date.now() - sentTs);
+  return Math.min(ageMs, pullMs) > Math.min(STALE_MS, leaseMs / 4);
 }
 
 function placeOf({ partition, offset }: { partition: number; offset: number }): string {

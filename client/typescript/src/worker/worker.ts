@@ -256,9 +256,10 @@ export class Worker {
 
   async #pull(limit: number): Promise<void> {
     this.#isPulling = true;
+    const askedAt = performance.now();
     try {
       for (const delivery of await this.#group.pull({ ...this.#options.group, limit })) {
-        const lease = this.#leases.hold(delivery);
+        const lease = this.#leases.hold(delivery, askedAt);
         if (!lease) continue;
         this.#buffer.push(lease);
         this.#bufferedBytes += delivery.payload_bytes;
