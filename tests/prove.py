@@ -101,10 +101,10 @@ def _models(budget: Budget) -> list[str]:
     ]
 
 
-def _programs(nodes: int, per_minute: float, budget: Budget) -> list[str]:
+def _programs(package: str, nodes: int, per_minute: float, budget: Budget) -> list[str]:
     first = budget.seed * 10_000
     span = f"{first}..{first + budget.amount(per_minute) - 1}"
-    return ["tests.spec", "--nodes", str(nodes), "--seeds", span, "-j", str(budget.jobs)]
+    return [package, "--nodes", str(nodes), "--seeds", span, "-j", str(budget.jobs)]
 
 
 def _fuzzing(budget: Budget) -> list[str]:
@@ -122,8 +122,10 @@ MACHINES: Final = (
     Machine("cluster simulation", _clusters),
     Machine("crash states", _crash_states),
     Machine("models", _models),
-    Machine("specification", partial(_programs, 1, 13)),
-    Machine("specification on a cluster", partial(_programs, 3, 0.7)),
+    Machine("specification", partial(_programs, "tests.spec", 1, 13)),
+    Machine("specification on a cluster", partial(_programs, "tests.spec", 3, 0.7)),
+    Machine("handlers", partial(_programs, "tests.handlers", 1, 20)),
+    Machine("handlers on a cluster", partial(_programs, "tests.handlers", 3, 1)),
     Machine("kill -9", _kills),
     Machine("mixed load", _mixed_load),
     Machine("real faults", _faults),

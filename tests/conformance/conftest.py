@@ -11,7 +11,7 @@ import trio
 from bench.node_process import NodeProcess
 from chronosdb.client import connect
 from tests.conformance.proxy import Proxy
-from tests.conformance.scene import CeleryScene, Scene
+from tests.conformance.scene import CeleryScene, DjangoScene, Scene
 from tests.process.harness import free_port
 from tests.process.typescript.toolchain import build, needs_node
 from tests.support.soak import soak
@@ -38,6 +38,8 @@ def command(client, tmp_path_factory):
         return ["node", built / "test/programs/driver.js"]
     if client == "celery":
         return [sys.executable, Path(__file__).with_name("celery_driver.py")]
+    if client == "django":
+        return [sys.executable, Path(__file__).with_name("django_driver.py")]
     python = [sys.executable, "-P", Path(__file__).with_name("python_driver.py"), client]
     return OTHER if client == "other" else python
 
@@ -55,5 +57,5 @@ async def scene(client, command, node, nursery, tmp_path):
     proxy = Proxy(nursery)
     addresses = {"native": await proxy.to(node.address), "http": await proxy.to(node.http)}
     async with connect(node.address, timeout=60) as db:
-        kind = CeleryScene if client == "celery" else Scene
+        kind = {"celery": CeleryScene, "django": DjangoScene}.get(client, Scene)
         yield kind(nursery, command, tmp_path, db, proxy=proxy, addresses=addresses)

@@ -17,6 +17,10 @@ turns = defaultdict(asyncio.Lock)
 reports = os.dup(1)
 
 
+class Panic(BaseException):
+    """As raised by a Rust extension."""
+
+
 def say(*words):
     os.write(reports, json.dumps(words).encode() + b"\n")
 
@@ -38,6 +42,8 @@ def pauses(event):
             yield 86_400
         case "fail":
             raise RuntimeError("as asked")
+        case "panic":
+            raise Panic("as asked")
         case "reject":
             raise Reject("as asked")
     say("end", event.message_id)

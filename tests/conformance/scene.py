@@ -1,13 +1,14 @@
 """A topic on a real node, and the processes of one client that use it."""
 
 import json
+from contextlib import suppress
 from functools import partial
 from uuid import uuid4
 
 import pytest
 import trio
 
-from chronosdb.client import Event
+from chronosdb.client import Event, NotFound
 from chronosdb.contrib.celery.envelope import Envelope
 
 WORKER = {"concurrency": 1, "mode": "shared", "timeout": 600, "grace": 600}
@@ -21,6 +22,7 @@ async def until(condition):
 
 class Scene:
     group = "g"
+    prefix = ""
     #: The features that the client does not offer.
     lacks = ()
 
@@ -31,7 +33,7 @@ class Scene:
 
     async def create(self, partitions=1, mode="shared", **settings):
         """Begin with a new topic. No lease of it ends by time, unless `settings` say so."""
-        self.topic, self._mode = uuid4().hex, mode
+        self.topic, self._mode = self.prefix + uuid4().hex, mode
         self._log, self._gate = (self._directory / f"{self.topic}.{end}" for end in ("log", "gate"))
         self._log.touch()
         #: A job that runs until `open_gate`.
@@ -112,6 +114,26 @@ class CeleryScene(Scene):
         body = json.dumps([[json.dumps(job)], {}, {}]).encode()
         headers = {"task": "job", "id": name}
         return Envelope(body, "application/json", "utf-8", headers, {}).encode().encode()
+
+
+class DjangoScene(Scene):
+    """`manage.py chronos_worker` runs the jobs, as tasks of one queue."""
+
+    group = "django"
+    prefix = "django."
+    lacks = ("keyed groups", "retries by the node")
+
+    async def create(self, *arguments, **options):
+        with suppress(NotFound):  # It has the results of earlier jobs with the same names.
+            await self.db.delete_topic("django_results")
+        await super().create(*arguments, **options)
+
+    def payload(self, name, job):
+        record = dict.fromkeys(("run_after", "return_value", "finished_at"))
+        record |= dict.fromkeys(("enqueued_at", "started_at", "last_attempted_at"))
+        record |= {"task": "django_jobs.job", "args": [name, json.dumps(job)], "kwargs": {}}
+        record |= {"queue_name": self.topic.removeprefix(self.prefix), "priority": 0}
+        return json.dumps(record | {"status": "READY", "worker_ids": [], "errors": []}).encode()
 
 
 async def _kill(process):

@@ -9,7 +9,7 @@ interface Given {
   topic: string;
   publish?: { id: string; key?: string; replace?: boolean; after?: string }[];
   concurrency: number;
-  mode: "shared" | "keyed";
+  mode: "shared" | "keyed" | null;
   timeout: number;
   grace: number;
 }
@@ -19,7 +19,7 @@ interface Job {
   block?: number;
   sleep?: number;
   until?: string;
-  then?: "crash" | "hang" | "fail" | "reject";
+  then?: "crash" | "hang" | "fail" | "panic" | "reject";
 }
 
 const tenant = new AsyncLocalStorage<string>();
@@ -37,6 +37,8 @@ async function handle({ id, attempt, json: job }: Delivery<Job>): Promise<void> 
   if (job.then === "crash") process.kill(process.pid, "SIGKILL");
   if (job.then === "hang") await new Promise(() => undefined);
   if (job.then === "fail") throw new Error("as asked");
+  // eslint-disable-next-line @typescript-eslint/only-throw-error -- JavaScript can throw anything
+  if (job.then === "panic") throw undefined;
   if (job.then === "reject") throw new Reject("as asked");
   say("end", id);
 }
@@ -53,7 +55,12 @@ async function main({ http, topic, publish, concurrency, mode, timeout, grace }:
     return db.close();
   }
   process.once("SIGTERM", () => void db.close({ grace: `${grace}s` }));
-  const options = { concurrency, mode, timeout: `${timeout}s`, stuckAfter: "2s" };
+  const options = {
+    concurrency,
+    mode: mode ?? undefined,
+    timeout: `${timeout}s`,
+    stuckAfter: "2s",
+  };
   await db.worker(topic, "g", handle, options).closed;
 }
 
