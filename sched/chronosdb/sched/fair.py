@@ -22,7 +22,7 @@ from chronosdb.sched.key_limits import KeyLimiter, KeyLimits
 from chronosdb.sched.key_lines import KeyLines
 from chronosdb.sched.lease import Lease, Stage
 from chronosdb.sched.look_ahead import READ_STEP, LookAheadQueue, shortened, within
-from chronosdb.sched.runs import RunSet
+from chronosdb.sched.runs import NO_RUNS, RunSet
 
 if TYPE_CHECKING:
     from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -94,7 +94,7 @@ class FairQueue(LookAheadQueue):
         self._owners: dict[int, bytes] = {}
         self._has_lost_owners = False
         # The events whose leases were resumed, until their keys are read.
-        self._unknown = RunSet()
+        self._unknown = NO_RUNS
         # Turns are numbered, so that unused ones can be given back in their order.
         self._last_turn = 0
         self._turn_numbers: dict[int, int] = {}
@@ -154,6 +154,7 @@ class FairQueue(LookAheadQueue):
         for first, last, _ in self._leases.overlaps(start, stop):
             for position in range(first, last):
                 if (key := self._owners.get(position)) is None:
+                    self._unknown = self._unknown or RunSet()
                     self._unknown.add(position, position + 1)
                 elif self.limiter is not None:
                     self.limiter.count(position, key)

@@ -33,7 +33,7 @@ from chronosdb.sched.lease import Lease, LeaseTable, Piece, Stage
 from chronosdb.sched.retry import ATTEMPTS_MAX, DURATION_MAX_MS
 from chronosdb.sched.retry_queue import RetryQueue
 from chronosdb.sched.retry_table import Retry, RetryRows, RetryTable
-from chronosdb.sched.runs import RunSet
+from chronosdb.sched.runs import NO_RUNS, RunSet
 from chronosdb.sched.suspects import Suspects, Suspicion
 
 if TYPE_CHECKING:
@@ -116,7 +116,7 @@ class GroupQueue:
         #: The events that may have crashed a consumer. Callers must not modify it.
         self.suspects = Suspects()
         #: The fresh and waiting events that a consumer may hold. Callers must not modify it.
-        self.withheld = RunSet()
+        self.withheld = NO_RUNS
         self._cursor = cursor
         # Invariant: no position at or above this was attempted, except those in `_ahead`.
         self._fresh = cursor.low
@@ -130,9 +130,9 @@ class GroupQueue:
         self._acked = RunSet()
         self._parked = RunSet()
         #: The positions that went from `_parked` to `_acked`, and perhaps further.
-        self._unparked = RunSet()
+        self._unparked = NO_RUNS
         #: The same invariant as for `_parked` holds.
-        self._aside = RunSet()
+        self._aside = NO_RUNS
         self._leases = LeaseTable()
         # While there are any, nothing is delivered, so that their events keep their order.
         self._departures: dict[int, _Departure] = {}
@@ -240,6 +240,7 @@ class GroupQueue:
 
         Call this before any other use of the queue.
         """
+        self.withheld = RunSet()
         for fresh in [part for run in positions for part in self.untouched(*run)]:
             self._reserve(*fresh)
             self.withheld.add(*fresh)
@@ -251,7 +252,7 @@ class GroupQueue:
         for run in self._withheld_fresh(0, POSITION_MAX):
             self._unreserve(*run)
         self._retries.end_withholding()
-        self.withheld = RunSet()
+        self.withheld = NO_RUNS
 
     def resume(
         self, start: int, stop: int, lease: Lease, replaces: Callable[[Lease], bool]
@@ -364,13 +365,14 @@ class GroupQueue:
 
     def set_aside(self, start: int, stop: int) -> None:
         """Treat the events numbered `[start, stop)` as ended, but leave them unsettled."""
+        self._aside = self._aside or RunSet()
         for run in self.ack(start, stop, stop):
             self._acked.remove(*run)
             self._aside.add(*run)
 
     def revive(self, saved: RetryTable, now_ms: int) -> None:
         """Return all events that were set aside. `saved` has their earlier attempts."""
-        aside, self._aside = self._aside, RunSet()
+        aside, self._aside = self._aside, NO_RUNS
         positions = saved.rows()["position"].copy()
         for position in positions[aside.holds(positions)].tolist():
             aside.remove(position, position + 1)

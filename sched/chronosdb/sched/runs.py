@@ -9,7 +9,7 @@ from __future__ import annotations
 from array import array
 from bisect import bisect_left, bisect_right
 from itertools import islice, pairwise
-from typing import TYPE_CHECKING, Generic, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Final, Generic, TypeAlias, TypeVar
 
 import numpy as np
 
@@ -210,6 +210,20 @@ class RunSet(_Runs):
         if start < stop:
             found.append((start, stop))
         return found
+
+
+class _NoRuns(RunSet):
+    __slots__ = ()
+
+    def add(self, start: int, stop: int) -> list[Run]:
+        raise AssertionError(f"cannot add [{start}, {stop}) to the shared empty set")
+
+    def add_many(self, items: NDArray[np.int64]) -> None:
+        raise AssertionError(f"cannot add {len(items)} items to the shared empty set")
+
+
+#: Stands for a set that is nearly always empty, because a `RunSet` takes 200 bytes even then.
+NO_RUNS: Final[RunSet] = _NoRuns()
 
 
 class RunMap(_Runs, Generic[V]):
