@@ -87,7 +87,7 @@ async def test_a_commit_whose_response_is_lost_gets_the_same_answer(autojump_clo
     async with stage(autojump_clock) as (node, db, events), trio.open_nursery() as nursery:
         event, source = await anext(events), partition_of(node, "t")
         lost, commit = [], source.commit
-        source.commit = lambda transaction, _outcome: commit(transaction, lost.append)
+        source.commit = lambda transaction, fired, _outcome: commit(transaction, fired, lost.append)
 
         async def crash():
             await trio.sleep(1)
@@ -107,7 +107,9 @@ async def test_a_commit_whose_receipt_has_expired_is_not_reported_as_refused(aut
     ):
         event, source = await anext(events), partition_of(node, "t")
         commit = source.commit
-        source.commit = lambda transaction, _outcome: commit(transaction, lambda _: None)
+        source.commit = lambda transaction, fired, _outcome: commit(
+            transaction, fired, lambda _: None
+        )
 
         async def forget_and_crash():
             await trio.sleep(2)
