@@ -77,7 +77,11 @@ class Judge:
         if self.history.lag:
             yield f"{self.history.lag} events were never finished"
         for job in self.history.stored_s.keys() - self.cancelled_s:
-            if all(call.has_failed and call.end_s < inf for call in self.by_job[job]):
+            # A call that a stall has carried past its timeout may still return in time to count.
+            if all(
+                call.has_failed and not _overlap(call.life.stalls, call.start_s, call.end_s)
+                for call in self.by_job[job]
+            ):
                 yield f"{job.name} had no successful call"
 
     def no_needless_repeat(self):
@@ -170,6 +174,8 @@ class Judge:
         """While a worker has a free slot, no event that its limits allow to start waits for long."""
         if "rate" in self.program.limits:
             return
+        if sum(life.was_killed for life in self.history.lives) > 1:
+            return  # An event that was running in two crashes runs alone (I19).
         for key, calls in self.by_key.items():
             previous_s = 0.0
             for call in calls:

@@ -1,5 +1,7 @@
 """Programs with real workers keep the rules, and the rules reject bad histories."""
 
+from dataclasses import replace
+
 import pytest
 
 from tests.handlers.history import Call, History, Life
@@ -38,6 +40,17 @@ def test_a_new_key_does_not_wait_behind_a_flood(partitions, limits):
     steps = [("publish", jobs("c", 40)), ("wait", 1)]
     steps += [("publish", jobs(f"new{number}", 1)) for number in range(4)]
     check(program_of("fair", steps, partitions=partitions, **limits))
+
+
+def test_partitions_take_turns_for_several_workers():
+    steps = [("publish", jobs("c", 90)), ("wait", 1)]
+    steps += [("publish", jobs(f"new{number}", 1)) for number in range(4)]
+    check(program_of("fair", steps, [PLAN, PLAN], partitions=3))
+
+
+def test_a_busy_worker_holds_up_no_key_of_a_keyed_group():
+    steps = [("publish", jobs("a", 1, 4)), ("publish", jobs("b", 9) + jobs("c", 40, 0.03))]
+    check(program_of("keyed", steps, [PLAN, replace(PLAN, options={"concurrency": 2})]))
 
 
 def test_a_worker_that_turns_slow_hands_its_buffer_back():

@@ -62,8 +62,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     of leader or a reconnect. `holds_nothing` saves the wait for that answer: the member has neither
     events nor unconfirmed acks.
 
-    `slots` is the number of events that the client works on at once, or 0 if it does not say. A fair
-    or rate-limited group sends it only what it can start soon. It must then send `Starting`, and
+    `slots` is the number of events that the client works on at once, or 0 if it does not say. A keyed,
+    fair or rate-limited group sends it only what it can start soon. It must then send `Starting`, and
     obey `TakenBack`. Nodes below feature level 5 ignore this.
     """
 

@@ -501,10 +501,12 @@ class Dispatcher:
         for member in group.reclaimer.due(group.pool.idle(2), now_ms):
             if group.queue.in_flight(member.id):
                 group.reclaim(member)
-        if group.reclaimer.due_ms is None:
-            group.wait_for_members()
-        else:
+        if group.reclaimer.due_ms is not None:
             self._agenda.at(group.reclaimer.due_ms, group.host.wake)
+        elif (
+            group.name not in self._woken
+        ):  # A woken group queues up later, behind other partitions.
+            group.wait_for_members()
 
     def _new_host(
         self, on_dead_letters: Callable[[Sequence[DeadLetter]], None], record_bytes: int

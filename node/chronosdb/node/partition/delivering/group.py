@@ -177,7 +177,7 @@ class Group:
 
     def wait_for_members(self, *, served: bool = False) -> None:
         """Give the dispatcher a turn when a member can accept events. `served`: it has sent some."""
-        if served and self.mode == "fair":
+        if served and self.fills_only_slots:
             self.host.wake()  # The next turn queues up for the members, behind the other partitions.
             return
         self.pool.when_ready(self.host.wake)
@@ -214,8 +214,9 @@ class Group:
 
     @property
     def fills_only_slots(self) -> bool:
-        """Whether events that wait in a buffer would escape their keys' turns or the group's rate."""
-        return self.mode == "fair" or (self.gate is not None and self.gate.limits.rate is not None)
+        """Whether events that wait in a buffer would hold up their keys, or escape turns or a rate."""
+        has_rate = self.gate is not None and self.gate.limits.rate is not None
+        return has_rate or self.mode in {"fair", "keyed"}
 
     def review_slots(self) -> None:
         """Let the members fill their buffers again, if the group has lost its rate."""

@@ -1,9 +1,10 @@
 """Sends a member no more events than it can start soon (guarantee I30).
 
-An event that waits in a member's buffer has left its key's turns and its group's rate behind. So a
-fair or rate-limited group fills only a member's *slots*: the calls that it makes at the same time.
-A member with quick handlers is also sent what it will start in the next moments, so that it never
-waits for the network. If its handlers turn slow, it is asked to hand those events back.
+An event that waits in a member's buffer holds up its key, or has left its key's turns and its group's
+rate behind. So a keyed, fair or rate-limited group fills only a member's *slots*: the calls that it
+makes at the same time. A member with quick handlers is also sent what it will start in the next
+moments, so that it never waits for the network. If its handlers turn slow, it is asked to hand those
+events back.
 """
 
 from __future__ import annotations
