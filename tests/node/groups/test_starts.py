@@ -8,6 +8,7 @@ import trio
 from chronosdb.client import Event, NotFound, Worker
 from chronosdb.contrib.celery.names import Names
 from chronosdb.node.groups.priority_topics import queue_topic
+from chronosdb.node.groups.unstarted import Unstarted
 from chronosdb.wire import messages as m
 from tests.node.groups.test_keyed import ids, publish
 from tests.support.http_api import Api
@@ -102,6 +103,14 @@ async def test_an_older_worker_gets_few_events_of_a_fair_group_until_it_is_idle(
     assert len(ids(await client.drain(50))) == 8
     await client.post(m.Idle(1))
     assert len(ids(await client.drain(50))) == 8
+
+
+def test_a_member_that_announces_nothing_takes_bounded_memory():
+    unstarted = Unstarted(1, dict)
+    frame = m.Deliver(1, 0, 0, 0, *[memoryview(b"")] * 5)
+    for _ in range(1000):
+        unstarted.add(frame, 100)
+    assert len(unstarted._frames) < 100
 
 
 @asynccontextmanager

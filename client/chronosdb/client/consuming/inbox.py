@@ -120,8 +120,7 @@ class Inbox:
     def defer(self, starts: Starts) -> None:
         """Let the events of other nodes go before those of a node that does not answer."""
         self._chunks = deque(sorted(self._chunks, key=lambda chunk: chunk.starts is starts))
-        if self._chunks and self._chunks[0].starts is not starts:
-            self._notify()
+        self._notify()
 
     async def changed(self) -> None:
         """Wait until events arrive, may start or end, without counting as idle."""

@@ -26,6 +26,8 @@ FRESH_S: Final = 0.5
 _AHEAD_S: Final = 0.02
 #: It covers at most this many times as many as the previous one did.
 _GROWTH: Final = 4
+#: From this many on, it also covers events that have not arrived yet, which saves most messages.
+_MANY: Final = 64
 
 
 class Starts:
@@ -80,7 +82,9 @@ class Starts:
             likely = recent * _AHEAD_S / max(now_s - self._last_s, _AHEAD_S / _GROWTH)
             self._last_s = now_s
             self._last_started = self.started
-            self._wanted = min(self.received, number + max(count, int(likely)))
+            self._wanted = number + max(count, int(likely))
+            if likely < _MANY:
+                self._wanted = min(self._wanted, self.received)
             self._send()
         if now_s >= self.fresh_until_s and not self._is_pinging:
             self._ping(FRESH_S)

@@ -155,13 +155,13 @@ class Subscription(Member):
 
     def take_back(self) -> None:
         """Return to the group the events that a silent client has not announced to start."""
-        if self._unstarted is None or not (leases := self._unstarted.leases()):
+        if self._unstarted is None or not (leases := list(self._unstarted.leases())):
             return
         # The client may still release these events, which must not hit a new lease on them.
         self._is_taking_back = True
         self._send(TakenBack(self.subscription, self._unstarted.announced))
-        for group, position, attempt in leases:
-            group.put_back(self, [(position, position + 1)], attempt)
+        for group, run, attempt in leases:
+            group.put_back(self, [run], attempt)
         if self.slots is not None:
             self.slots.slow_down()
 

@@ -12,11 +12,11 @@ from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple
 
 from chronosdb.node.partition.delivering.group import Group
-from chronosdb.sched import Stage
+from chronosdb.sched import Run, Stage
 from chronosdb.wire.messages import Deliver
 
-#: The frames that may be kept although the member holds none of their events any more.
-_STALE_MAX: Final = 1024
+#: The events that may be remembered although the member no longer holds them.
+_STALE_MAX: Final = 4096
 
 
 class _Frame(NamedTuple):
@@ -27,6 +27,20 @@ class _Frame(NamedTuple):
     positions: memoryview
     attempts: memoryview
 
+    def runs(self, first: int) -> list[tuple[Run, int]]:
+        """Return the ranges and attempts of its events from the number `first` on."""
+        positions = self.positions.cast("q")
+        skipped = max(0, first - self.stop + len(positions))
+        runs: list[tuple[Run, int]] = []
+        for position, attempt in zip(
+            positions[skipped:], self.attempts.cast("H")[skipped:], strict=True
+        ):
+            start = position
+            if runs and runs[-1][0][1] == position and runs[-1][1] == attempt:
+                start = runs.pop()[0][0]
+            runs.append(((start, position + 1), attempt))
+        return runs
+
 
 class Unstarted:
     """The frames of one member that have events which it may not have started."""
@@ -36,7 +50,8 @@ class Unstarted:
         #: Returns the member's group in each of its partitions.
         self._groups = groups
         self._frames: deque[_Frame] = deque()
-        self._frames_max = _STALE_MAX
+        #: How many events the frames may span before old ones are dropped.
+        self._span_max = _STALE_MAX
         self._sent = 0
         #: The member starts no event from this number on.
         self.announced = 0
@@ -46,10 +61,11 @@ class Unstarted:
         self._sent += count
         columns = message.positions, message.attempts
         self._frames.append(_Frame(self._sent, message.partition, message.since_ms, *columns))
-        if len(self._frames) > self._frames_max:
-            groups = self._groups()
-            self._frames = deque(one for one in self._frames if any(self._held(one, 0, groups)))
-            self._frames_max = 2 * len(self._frames) + _STALE_MAX
+        if self._sent - self._frames[0].stop > self._span_max:
+            # The member starts nothing, or does not say so. It no longer holds the oldest events.
+            held = sum(one.queue.in_flight(self._member_id) for one in self._groups().values())
+            self.announce(self._sent - 2 * held - _STALE_MAX, self.announced)
+            self._span_max = 2 * (held + _STALE_MAX)
 
     def announce(self, started: int, announced: int) -> None:
         """Take a `Starting` message."""
@@ -57,22 +73,14 @@ class Unstarted:
         while self._frames and self._frames[0].stop <= started:
             self._frames.popleft()
 
-    def leases(self) -> list[tuple[Group, int, int]]:
-        """Return the group, position and attempt of each leased event that is not announced."""
+    def leases(self) -> Iterator[tuple[Group, Run, int]]:
+        """Yield the group, range and attempt of each buffered lease that is not announced."""
         groups = self._groups()
-        return [one for frame in self._frames for one in self._held(frame, self.announced, groups)]
-
-    def _held(
-        self, frame: _Frame, first: int, groups: dict[int, Group]
-    ) -> Iterator[tuple[Group, int, int]]:
-        """Yield a frame's events from the number `first` on that are still leased as buffered."""
-        group = groups.get(frame.partition)
-        if group is None or group.token != frame.token:
-            return
-        positions = frame.positions.cast("q")
-        attempts = frame.attempts.cast("H")
-        for index in range(max(0, first - frame.stop + len(positions)), len(positions)):
-            position, attempt = positions[index], attempts[index]
-            for _, _, lease in group.queue.leases(position, position + 1):
-                if lease[:2] == (self._member_id, attempt) and lease.stage is Stage.BUFFERED:
-                    yield group, position, attempt
+        for frame in self._frames:
+            group = groups.get(frame.partition)
+            if group is None or group.token != frame.token:
+                continue
+            for run, attempt in frame.runs(self.announced):
+                for start, stop, lease in group.queue.leases(*run):
+                    if lease[:2] == (self._member_id, attempt) and lease.stage is Stage.BUFFERED:
+                        yield group, (start, stop), attempt
