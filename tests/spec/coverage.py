@@ -82,7 +82,7 @@ EXEMPT = {
         "A program has one topic, and checks its groups one by one.",
     ),
     **_named(
-        "publisher publish_batch tail get_event_by_query cancel_event_by_query"
+        "publisher publish_batch get_many tail get_event_by_query cancel_event_by_query"
         " reschedule_event_by_query reschedule_events get_schedule",
         "It is another form of a call that has a rule.",
     ),

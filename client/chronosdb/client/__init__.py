@@ -17,6 +17,7 @@ from chronosdb.client.consuming.outcomes import Reject, RetryLater
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.lookup import ChangeResult
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
+from chronosdb.client.publishing.guard import Guard
 from chronosdb.client.publishing.hooks import Publication, add_publish_hook
 from chronosdb.client.publishing.new_event import prepare_event
 from chronosdb.client.replay.event import ReplayedEvent
@@ -103,6 +104,7 @@ __all__ = [
     "GroupOutcome",
     "GroupPartition",
     "GroupSummary",
+    "Guard",
     "ImplausibleTimeWarning",
     "InvalidArgument",
     "IssuedSecret",

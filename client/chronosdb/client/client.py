@@ -26,7 +26,7 @@ from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.membership import Membership
 from chronosdb.client.consuming.subscription import Subscription
 from chronosdb.client.consuming.transacting import Transactor
-from chronosdb.client.lookup import ChangeResult, Lookup
+from chronosdb.client.lookup import ChangeResult, Lookup, get_all
 from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.network.leader_cache import Partition
 from chronosdb.client.pending import count_pending, list_pending, walk
@@ -34,6 +34,7 @@ from chronosdb.client.publishing.auto_batching import AutoBatcher, Destination, 
 from chronosdb.client.publishing.buffered import BufferedPublisher, check_linger
 from chronosdb.client.publishing.columns import check_events
 from chronosdb.client.publishing.failures import LeftFailures
+from chronosdb.client.publishing.guard import Guard
 from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.new_event import new_event
@@ -248,6 +249,7 @@ class Client:
         if_pending: IfPending | None = None,
         until: Until | None = None,
         idempotency_key: str | None = None,
+        guard: Guard | None = None,
     ) -> PublishResult:
         """Publish one event, and return once it is on disk.
 
@@ -279,6 +281,7 @@ class Client:
             idempotency_key: With `replace` or `if_pending`, a name for this call. Once the call has
                 stored its event, repeating it with the same name and `message_id` within the dedup
                 window returns the first result, and changes nothing.
+            guard: With `replace`, the conditions on which the event is stored.
 
         Raises:
             TypeError: both `at` and `after` or both expiry arguments are given, or a datetime is
@@ -286,7 +289,7 @@ class Client:
             InvalidArgument: a value exceeds its limit, or the event expires before it is due.
             NotFound: no such topic.
             Conflict: `message_id` is in use with different content, and `replace` is not set; or
-                the event to replace or keep is pending under another key.
+                the event to replace or keep is pending under another key; or `guard` does not hold.
         """
         reuses = replace or max_wait is not None or if_pending is not None or until is not None
         event = new_event(
@@ -301,17 +304,10 @@ class Client:
             expires_after=expires_after,
             now_ms=self._seams.now_ms,
         )
-        if reuses or idempotency_key is not None:
-            [result] = await self.publish_many(
-                topic,
-                [event],
-                acks=acks,
-                replace=replace,
-                max_wait=max_wait,
-                if_pending=if_pending,
-                until=until,
-                idempotency_key=idempotency_key,
-            )
+        if reuses or idempotency_key is not None or guard is not None:
+            reuse = check_reuse(replace, max_wait, if_pending, until)
+            reusing = reusing_call(reuse, idempotency_key, self._ids, self._seams, guard)
+            [result] = await self._publish_hooked(topic, [event], check_acks(acks), reusing)
             return result
         if not publish_hooks:
             return await self._publish_event(check_name("topic", topic), event, check_acks(acks))
@@ -364,15 +360,14 @@ class Client:
             TypeError: an item is not an `Event`.
             ChronosError: see `publish`.
         """
+        reuse = check_reuse(replace, max_wait, if_pending, until)
+        reusing = reusing_call(reuse, idempotency_key, self._ids, self._seams)
+        return await self._publish_hooked(topic, list(events), check_acks(acks), reusing)
+
+    async def _publish_hooked(
+        self, topic: str, batch: list[Event], acks_level: int | None, reusing: ReusingCall | None
+    ) -> list[PublishResult]:
         check_name("topic", topic)
-        acks_level = check_acks(acks)
-        batch = list(events)
-        reusing = reusing_call(
-            check_reuse(replace, max_wait, if_pending, until),
-            idempotency_key,
-            self._ids,
-            self._seams,
-        )
         if not (publish_hooks and batch):
             return await self._publish_many(topic, batch, acks=acks_level, reusing=reusing)
         check_events(batch)
@@ -498,6 +493,17 @@ class Client:
             InvalidArgument: the id or key is invalid.
         """
         return await self._look_up(topic, message_id, key, Lookup.get)
+
+    async def get_many(
+        self, topic: str, events: Iterable[tuple[MessageId, Key | None]]
+    ) -> list[StoredEvent | None]:
+        """Return what `get` would for each pair of an id and a key. The requests travel together."""
+        check_name("topic", topic)
+        names = [
+            (check_message_id(name), None if key is None else check_key(key))
+            for name, key in events
+        ]
+        return await self._topics.routed(topic, partial(get_all, self._cluster, topic, names))
 
     async def story(
         self, topic: str, message_id: MessageId, *, key: Key | None = None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -9,7 +10,7 @@ from chronosdb.client.network.cluster import Cluster
 from chronosdb.client.results import StoredEvent, Story, stored_event
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import AuthError, ProtocolError
-from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome
+from chronosdb.wire.routing import OUTCOMES, IdSearch, Outcome, is_named_by
 from chronosdb.wire.text import text_id
 
 
@@ -101,6 +102,26 @@ class Lookup:
             for one in partitions
         ]
         return [_outcome(reply) for reply in await self._cluster.call_each(requests)]
+
+
+async def get_all(
+    cluster: Cluster, topic: str, names: Sequence[tuple[bytes, bytes | None]], partitions: int
+) -> list[StoredEvent | None]:
+    """Do what `Lookup.get` does for many ids and keys, with the requests of each round together."""
+    searches = [IdSearch(key, message_id, partitions) for message_id, key in names]
+    found: list[StoredEvent | None] = [None] * len(names)
+
+    async def read(places: list[tuple[int, int]]) -> None:
+        requests = [m.Get(0, topic, one, names[i][0], partitions) for i, one in places]
+        for (i, partition), reply in zip(places, await cluster.call_each(requests), strict=True):
+            if reply.state and found[i] is None:
+                event = stored_event(partition, reply)
+                found[i] = event if is_named_by(event.key, names[i][1]) else None
+
+    await read([(i, search.home) for i, search in enumerate(searches)])
+    missing = [i for i, event in enumerate(found) if event is None]
+    await read([(i, one) for i in missing for one in sorted(searches[i].others)])
+    return found
 
 
 def _outcome(reply: m.Changed) -> Outcome:

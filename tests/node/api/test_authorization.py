@@ -36,6 +36,10 @@ REQUESTS = [
     (m.Debounce(0, "idle", 0, BATCH, b"d" * 16), "publish topic idle, change topic idle"),
     (m.ReplaceUnstarted(0, "idle", 0, BATCH, b"r" * 16), "publish topic idle, change topic idle"),
     (m.KeepUnstarted(0, "idle", 0, BATCH, b"u" * 16), "publish topic idle"),
+    (
+        m.GuardedReplace(0, "idle", 0, BATCH, b"g" * 16, absent=[("t", b"a")]),
+        "publish topic idle, change topic idle, read topic idle, read topic t",
+    ),
     (m.KeepPending(0, "idle", 0, BATCH, b"k" * 16), "publish topic idle"),
     (m.Replace(0, "idle", 0, BATCH, bytes(16)), "publish topic idle, change topic idle"),
     (

@@ -18,6 +18,7 @@ from chronosdb.client.publishing.columns import (
     columns_of,
     picked,
 )
+from chronosdb.client.publishing.guard import Guard, request_of
 from chronosdb.client.publishing.ids import IdGenerator
 from chronosdb.client.publishing.partial_failure import describe_failure
 from chronosdb.client.publishing.shared_frames import (
@@ -34,7 +35,7 @@ from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import check_text
 from chronosdb.wire.errors import ChronosError, InvalidArgument
 from chronosdb.wire.messages.events import states_of
-from chronosdb.wire.reuse import Reuse
+from chronosdb.wire.reuse import REPLACE, Reuse
 
 #: The limit on encoded bytes in flight per `publish_many` call.
 IN_FLIGHT_BYTES: Final = 8 * 1024 * 1024
@@ -48,9 +49,12 @@ class ReusingCall(NamedTuple):
     id: bytes
     began_ms: int
     now_ms: Callable[[], int]
+    guard: Guard | None = None
 
     def request(self, connection: Connection | None) -> Callable[..., m.Replace]:
         """Return the constructor of the request that is about to be sent on a connection."""
+        if self.guard is not None:
+            return request_of(self.guard)
         if connection is None or connection.welcome.feature_level < m.ReplaceUnstarted.level:
             return self.reuse.request
         return self.reuse.request_after(self.now_ms() - self.began_ms)
@@ -189,17 +193,27 @@ def _reusing_request(
 
 
 def reusing_call(
-    reuse: Reuse | None, idempotency_key: str | None, new_ids: IdGenerator, seams: Seams
+    reuse: Reuse | None,
+    idempotency_key: str | None,
+    new_ids: IdGenerator,
+    seams: Seams,
+    guard: Guard | None = None,
 ) -> ReusingCall | None:
     """Identify a call that reuses ids. Return None for a plain publish."""
+    if guard is not None and not (isinstance(guard, Guard) and reuse == REPLACE):
+        raise InvalidArgument("guard takes a Guard, and needs replace=True without other options")
     if idempotency_key is None:
-        return ReusingCall(reuse, new_ids.token(), seams.now_ms(), seams.now_ms) if reuse else None
+        return (
+            ReusingCall(reuse, new_ids.token(), seams.now_ms(), seams.now_ms, guard)
+            if reuse
+            else None
+        )
     if not (reuse and check_text("idempotency_key", idempotency_key, _KEY_CHARS)):
         raise InvalidArgument(
             "idempotency_key must not be empty, and needs replace=True or if_pending;"
             " otherwise message_id alone makes a publish idempotent"
         )
-    return ReusingCall(reuse, idempotency_key.encode(), seams.now_ms(), seams.now_ms)
+    return ReusingCall(reuse, idempotency_key.encode(), seams.now_ms(), seams.now_ms, guard)
 
 
 def replace_token(call_id: bytes, first: int, ids: Iterable[bytes]) -> bytes:

@@ -19,6 +19,7 @@ from chronosdb.client.client import Client
 from chronosdb.client.connect import connect as connect_async
 from chronosdb.client.network.tls import Tls
 from chronosdb.client.publishing.buffered import BufferedPublisher, Sent
+from chronosdb.client.publishing.guard import Guard
 from chronosdb.client.publishing.hooks import Publication, hooked, publish_hooks
 from chronosdb.client.publishing.new_event import new_event
 from chronosdb.client.publishing.publisher import reusing_call
@@ -196,6 +197,7 @@ class SyncClient(SyncWrapper[Client]):
     _publish_on_loop = blocking(Client.publish)
     publish_many = blocking(Client.publish_many)
     get = blocking(Client.get)
+    get_many = blocking(Client.get_many)
     story = blocking(Client.story)
     pending = streaming(Client.pending)
     count_pending = blocking(Client.count_pending)
@@ -237,6 +239,7 @@ class SyncClient(SyncWrapper[Client]):
         if_pending: IfPending | None = None,
         until: Until | None = None,
         idempotency_key: str | None = None,
+        guard: Guard | None = None,
     ) -> PublishResult:
         """Publish an event, and wait until it is on disk; see `Client.publish`."""
         if (direct := self._direct()) is None:
@@ -257,6 +260,7 @@ class SyncClient(SyncWrapper[Client]):
                 if_pending=if_pending,
                 until=until,
                 idempotency_key=idempotency_key,
+                guard=guard,
             )
         client = self._wrapped
         ids, seams = client._ids, client._seams  # noqa: SLF001 - not public
@@ -274,7 +278,7 @@ class SyncClient(SyncWrapper[Client]):
             expires_after=expires_after,
             now_ms=seams.now_ms,
         )
-        reusing = reusing_call(reuse, idempotency_key, ids, seams)
+        reusing = reusing_call(reuse, idempotency_key, ids, seams, guard)
         publish, level = direct.publish, check_acks(acks)
         if not publish_hooks:
             return publish(check_name("topic", topic), event, level, reusing)

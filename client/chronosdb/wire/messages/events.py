@@ -4,17 +4,19 @@ from __future__ import annotations
 
 from typing import Annotated, Final, TypeAlias
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from chronosdb.wire.choices import EventState, FoundState
 from chronosdb.wire.errors import ProtocolError
-from chronosdb.wire.limits import MAX_DELAY_MS, MAX_MESSAGE_ID_BYTES
-from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Millis, PartitionRequest
+from chronosdb.wire.limits import MAX_DELAY_MS, MAX_MESSAGE_ID_BYTES, MAX_META_BYTES
+from chronosdb.wire.messages.base import Answer, ChosenOf, Count, Millis, Name, PartitionRequest
 
 #: The replicas that must store a write: 0 the leader, 1 a quorum, 2 all in-sync replicas.
 Acks: TypeAlias = Annotated[int, Meta(ge=0, le=2)]
 #: Identifies a request across its retries.
 RequestToken: TypeAlias = Annotated[bytes, Meta(min_length=16, max_length=16)]
+EventId: TypeAlias = Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
+MAX_GUARD_IDS: Final = 1024
 #: For how long a call has been waiting to be sent, in ms.
 Waited: TypeAlias = Annotated[int, Meta(ge=0, le=MAX_DELAY_MS)]
 #: The states of an event, by their code in `Published.states`.
@@ -102,6 +104,22 @@ class KeepUnstarted(Replace, frozen=True, array_like=True, tag=521):
     waited_ms: Waited | None = None
 
 
+class GuardedReplace(Replace, frozen=True, array_like=True, tag=522):
+    """A `Replace` of one event, which fails with a conflict unless its conditions hold.
+
+    A pending event with the id must have the same key and all of `headers`, which are encoded as an
+    event's are. Nil allows no such event. None of the topics and ids in `absent` may be pending.
+    """
+
+    level = 5
+    feature = "a guarded replacement"
+
+    headers: Annotated[bytes, Meta(max_length=MAX_META_BYTES)] | None = None
+    absent: Annotated[list[tuple[Name, EventId]], Meta(max_length=MAX_GUARD_IDS)] = field(
+        default_factory=list
+    )
+
+
 def states_of(response: Published, count: int) -> list[EventState | None]:
     """Return the state of each of a batch's `count` events that is a duplicate, or else None."""
     if not response.states:
@@ -127,5 +145,5 @@ class GetReply(Answer, frozen=True, array_like=True, tag=23):
 class Get(PartitionRequest[GetReply], frozen=True, array_like=True, tag=22):
     """Request an event by message id."""
 
-    message_id: Annotated[bytes, Meta(min_length=1, max_length=MAX_MESSAGE_ID_BYTES)]
+    message_id: EventId
     partitions: ChosenOf = 0

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Final
@@ -15,6 +15,7 @@ from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
 from chronosdb.wire import EventBatch
 from chronosdb.wire import messages as m
+from chronosdb.wire.errors import ChronosError
 from chronosdb.wire.messages.events import STATES, states_of
 
 NO_EVENT: Final = m.GetReply(NO_REQUEST, "")
@@ -69,6 +70,13 @@ def encode_placement(placement: Placement) -> m.Published:
     offsets = array("q", placement.offsets).tobytes()
     duplicates, states = bytes(placement.duplicates), bytes(map(STATES.index, placement.states))
     return m.Published(NO_REQUEST, placement.first_offset, offsets, duplicates, states)
+
+
+def report_placement(
+    done: Callable[[m.Published | ChronosError], None], result: Placement | ChronosError
+) -> None:
+    """Pass the outcome of a publish on, as a response or an error."""
+    done(result if isinstance(result, ChronosError) else encode_placement(result))
 
 
 def encode_event(partition: Partition, found: Found, event: Slice) -> m.GetReply:

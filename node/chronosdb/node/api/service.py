@@ -32,6 +32,7 @@ from chronosdb.node.api.operations.cluster import ClusterOperations
 from chronosdb.node.api.operations.erasure import ErasureOperations
 from chronosdb.node.api.operations.events import EventOperations
 from chronosdb.node.api.operations.groups import GroupOperations
+from chronosdb.node.api.operations.guarded import GuardedOperations
 from chronosdb.node.api.operations.kafka_groups import KafkaGroupOperations
 from chronosdb.node.api.operations.kafka_transactions import KafkaTransactionOperations
 from chronosdb.node.api.operations.leaders import LEADER_REQUESTS, LeaderOperations
@@ -50,6 +51,7 @@ from chronosdb.wire import messages as m
 
 class Session(
     EventOperations,
+    GuardedOperations,
     LeaderOperations,
     ErasureOperations,
     SubscriptionOperations,

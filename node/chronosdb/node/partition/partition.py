@@ -44,6 +44,7 @@ from chronosdb.node.partition.writing.counters import Counters
 from chronosdb.node.partition.writing.deadlines import check_wait
 from chronosdb.node.partition.writing.effects import RECEIPT_BYTES
 from chronosdb.node.partition.writing.fired_events import FiredEvents
+from chronosdb.node.partition.writing.guarded import GuardedProposal
 from chronosdb.node.partition.writing.limits import Limits
 from chronosdb.node.partition.writing.produce import ProduceProposal, Sequenced
 from chronosdb.node.partition.writing.proposals import (
@@ -416,6 +417,21 @@ class Partition:
         except (Overloaded, NotLeader) as error:
             self.counters.record_outcome(error)
             raise
+
+    def publish_guarded(
+        self,
+        batch: EventBatch,
+        outcome: PublishOutcome,
+        acks: int | None,
+        token: bytes,
+        headers: Mapping[str, object] | None,
+    ) -> None:
+        """Store one event, in place of a pending one that has `headers`; see `publish`."""
+        if (nbytes := len(batch.blob) + 128 + 3 * RECEIPT_BYTES) > self._max_batch_bytes:
+            raise self._too_large(nbytes)
+        wanted = self._acks if acks is None else Acks(acks)
+        counted = partial(self._published, outcome)
+        self._committer.submit(GuardedProposal(batch, counted, wanted, token, headers))
 
     def produce(
         self, effects: Effects, sequenced: Sequenced | None, outcome: PublishOutcome

@@ -12,7 +12,6 @@ from chronosdb.node.api.base_session import BaseSession, Done, Work
 from chronosdb.node.api.operation import client_error, operation
 from chronosdb.node.api.resources import on_topic
 from chronosdb.node.partition.writing.changes import Change
-from chronosdb.node.partition.writing.proposals import Placement
 from chronosdb.node.peers.fanout_messages import NO_REQUEST, ForwardPublish
 from chronosdb.node.runtime.loop_reads import ReadNeeded, briefly
 from chronosdb.wal import WalError
@@ -289,7 +288,9 @@ class EventOperations(BaseSession):
         async def search_and_submit() -> None:
             try:
                 leader = await self._partition(*target)
-                await self._backend.transactions.replace(leader, request, partial(_report, done))
+                await self._backend.transactions.replace(
+                    leader, request, partial(events.report_placement, done)
+                )
             except (ChronosError, WalError) as error:
                 done(client_error(error))
 
@@ -317,7 +318,7 @@ class EventOperations(BaseSession):
             return partial(self._open_and_submit, target, batch, acks, token, done, reuse=reuse)
         if token:
             self._backend.transactions.gatherings.make_way(leader, blob)
-        leader.publish(batch, partial(_report, done), acks, token, reuse)
+        leader.publish(batch, partial(events.report_placement, done), acks, token, reuse)
         return None
 
     async def _open_and_submit(
@@ -332,7 +333,7 @@ class EventOperations(BaseSession):
     ) -> None:
         try:
             leader = await self._partition(*target)
-            leader.publish(batch, partial(_report, done), acks, token, reuse)
+            leader.publish(batch, partial(events.report_placement, done), acks, token, reuse)
         except (ChronosError, WalError) as error:
             done(client_error(error))
 
@@ -342,10 +343,6 @@ class EventOperations(BaseSession):
         batch.check_limits()
         self.policy.charge(batch.count)
         return batch
-
-
-def _report(done: Done[m.Published], result: Placement | ChronosError) -> None:
-    done(result if isinstance(result, ChronosError) else events.encode_placement(result))
 
 
 def _check_due(due_ms: int) -> None:

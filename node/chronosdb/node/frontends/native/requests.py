@@ -75,6 +75,7 @@ class Requests:
             m.Replace: self._publish,
             m.Debounce: self._publish,
             m.KeepPending: self._publish,
+            m.GuardedReplace: self._publish,
             m.Ack: self._ack,
             m.Credit: self._credit,
             m.Idle: self._idle,
@@ -148,6 +149,8 @@ class Requests:
                     partitions=message.partitions,
                     done=done,
                 )
+            elif isinstance(message, m.GuardedReplace):
+                work = self.session.submit_guarded(message, done=done)
             elif isinstance(message, m.Debounce):
                 work = self.session.submit_debounce(message, done=done)
             elif isinstance(message, m.KeepPending):
