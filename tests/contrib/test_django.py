@@ -640,3 +640,13 @@ def test_a_bad_option_for_tenants_is_named(options):
     config = import_module("chronosdb.contrib.django.config").Config
     with pytest.raises(ImproperlyConfigured, match=next(iter(options))):
         config.of("default", options).key_function()
+
+
+def test_a_subclass_can_have_a_task_class_of_its_own(site):
+    class Audited(import_module(f"{FRAMEWORK}.base").Task):
+        pass
+
+    class Backend(type(site.backend)):
+        task_class = Audited
+
+    assert Backend("default", settings.TASKS["default"]).task_class is Audited

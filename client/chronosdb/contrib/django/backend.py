@@ -37,6 +37,7 @@ class TaskAbandoned(Exception):
 class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
     """A back end whose tasks and results are events. It connects on first use."""
 
+    task_class: Any
     supports_defer = True
     supports_async_task = True
     supports_get_result = True
@@ -44,7 +45,8 @@ class ChronosBackend(_BaseTaskBackend):  # type: ignore[misc]
 
     def __init__(self, alias: str, params: Mapping[str, Any]) -> None:
         super().__init__(alias, params)
-        self.task_class = project_framework().base.Task
+        if type(self).task_class is _BaseTaskBackend.task_class:  # A subclass may have its own.
+            self.task_class = project_framework().base.Task
         self.config = Config.of(alias, self.options)
         self.schedules: Mapping[str, Any] = self.options.get(SCHEDULES, {})
         self.topics = shared_topics(self.config)
