@@ -5,6 +5,7 @@ PYTHON ?=
 VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
+NEIGHBOURS := $(VENV)/celery-neighbours
 SUDO := $(shell test "$$(id -u)" = 0 || echo sudo)
 PEER_SERVERS := redis-server postgresql
 PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
@@ -24,6 +25,11 @@ $(READY): requirements.lock pyproject.toml
 	$(BIN)/pip install --quiet --disable-pip-version-check --no-deps --no-build-isolation --editable .
 	touch $@
 
+$(NEIGHBOURS)/.ready: tests/contrib/celery-neighbours.lock $(READY)
+	rm -rf $(NEIGHBOURS)
+	$(BIN)/pip install --quiet --disable-pip-version-check --require-hashes --no-deps --target $(NEIGHBOURS) -r $<
+	touch $@
+
 demo: $(READY) ## run a node, fire events, kill -9 it and check the guarantees; then show the dashboard
 	if [ -t 1 ]; then $(BIN)/chronos demo --stay; else $(BIN)/chronos demo; fi
 
@@ -36,7 +42,7 @@ test: $(READY) ## run all tests except the soak tests (under 10 minutes on two c
 test-fast: $(READY) ## run the tests that take under a second each
 	$(BIN)/pytest -q -m "not slow and not soak"
 
-soak: $(READY) ## run the long tests and extra seeds that `make test` skips
+soak: $(NEIGHBOURS)/.ready ## run the long tests and extra seeds that `make test` skips
 	$(PYTEST) -m soak
 
 check: $(READY) ## check formatting, lint, types and import layers
@@ -103,10 +109,13 @@ compat: $(READY) ## run the released versions' own tests against this one (about
 lowest: $(READY) ## run each extra's tests on the lowest versions that it allows
 	$(BIN)/python -m tests.compat.lowest
 
-lock: $(READY) ## regenerate requirements.lock from pyproject.toml
+lock: $(READY) ## regenerate the lock files from pyproject.toml
 	$(BIN)/pip install --quiet uv
 	$(BIN)/uv pip compile pyproject.toml --extra leveldb --group dev --universal --generate-hashes \
 		--no-emit-index-url --no-emit-find-links --no-header --quiet --upgrade -o requirements.lock
+	$(BIN)/uv pip compile --group celery-neighbours --universal --python-version 3.11 --generate-hashes \
+		$(addprefix --no-emit-package ,celery kombu billiard django) \
+		--no-emit-index-url --no-emit-find-links --no-header --quiet --upgrade -o tests/contrib/celery-neighbours.lock
 
 typescript-types: $(READY) ## regenerate the TypeScript client's types from the OpenAPI document
 	$(BIN)/python -m tests.process.typescript.api_types

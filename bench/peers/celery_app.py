@@ -1,6 +1,7 @@
 """The Celery application of `pieces/celery.py`. CELERY_BROKER_URL names its broker.
 
-As a program, it enqueues COUNT tasks with a COUNTDOWN, and prints the median seconds for one.
+As a program, it enqueues COUNT tasks with a COUNTDOWN, and prints the median seconds for one. With a third
+argument, each task has an id that the application has chosen.
 """
 
 from __future__ import annotations
@@ -28,12 +29,13 @@ def record(_text: str) -> None:
     os.write(_output(), b"%f\n" % time.monotonic())
 
 
-def _enqueue_s(countdown_s: int) -> float:
+def _enqueue_s(countdown_s: int, task_id: str | None) -> float:
     began_s = time.perf_counter()
-    record.apply_async(("x" * 200,), countdown=countdown_s or None)
+    record.apply_async(("x" * 200,), countdown=countdown_s or None, task_id=task_id)
     return time.perf_counter() - began_s
 
 
 if __name__ == "__main__":
-    count, countdown = map(int, sys.argv[1:])
-    sys.stdout.write(str(statistics.median(_enqueue_s(countdown) for _ in range(count))))
+    count, countdown = map(int, sys.argv[1:3])
+    ids = [f"order-{number}" if sys.argv[3:] else None for number in range(count)]
+    sys.stdout.write(str(statistics.median(_enqueue_s(countdown, one) for one in ids)))

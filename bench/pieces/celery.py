@@ -34,7 +34,7 @@ def piece(events: int = 5000) -> Piece:
     ]
     title = (
         f"celery: a worker with eight threads and late acks drains {events:,} empty tasks; then one"
-        " thread enqueues as many for tomorrow"
+        " thread enqueues as many for tomorrow, and as many under ids of its own"
     )
     return Piece("celery", title, cases, baseline=cases[0].name)
 
@@ -56,8 +56,8 @@ def _measure(url: str, tasks: int, home: Path) -> Figures:
     times.touch()
     env = {**os.environ, "CELERY_BROKER_URL": url, "BENCH_TIMES": str(times)}
 
-    def enqueue_s(count: int, countdown_s: int) -> float:
-        command = [sys.executable, "-m", _APP, str(count), str(countdown_s)]
+    def enqueue_s(count: int, countdown_s: int, *flags: str) -> float:
+        command = [sys.executable, "-m", _APP, str(count), str(countdown_s), *flags]
         try:
             return float(subprocess.check_output(command, cwd=ROOT, env=env, timeout=WORK_S_MAX))
         except subprocess.SubprocessError as error:
@@ -83,11 +83,14 @@ def _measure(url: str, tasks: int, home: Path) -> Figures:
             # Once this task has run, the worker has fetched whatever it will of the others.
             enqueue_s(1, 0)
             run_times_s(tasks + 1)
+            waiting = resident_bytes(worker.pid)
+            worker.kill()  # On Redis, it would compete for the cores by fetching the next tasks.
             return {
                 "tasks/s": (tasks - 1) / (ran_s[-1] - ran_s[0]),
                 "enqueue p50 ms": delayed_s * 1000,
+                "with own id, p50 ms": enqueue_s(tasks, _DAY_S, "own") * 1000,
                 "worker MB": before / 1e6,
-                "worker MB, tasks waiting": resident_bytes(worker.pid) / 1e6,
+                "worker MB, tasks waiting": waiting / 1e6,
             }
         finally:
             worker.kill()

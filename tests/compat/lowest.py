@@ -23,7 +23,7 @@ from tests.tidy.repository import ROOT, pyproject
 #: By extra. "core" stands for the required libraries. No extra installs pydantic.
 TESTS: Final = {
     "core": ["tests/client/worker", "tests/node/frontends/http", "tests/process/test_restarts.py"],
-    "celery": ["tests/contrib", "-k", "celery"],
+    "celery": ["tests/contrib", "tests/deploys/test_beat.py", "-k", "celery"],
     "django": ["tests/contrib", "-k", "django"],
     "kafka": ["tests/node/frontends/kafka"],
     "otel": ["tests/contrib/test_otel.py"],

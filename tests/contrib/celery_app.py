@@ -10,7 +10,7 @@ import time
 from contextlib import ExitStack, closing
 from pathlib import Path
 
-from celery import Celery, Task, chain, group, shared_task
+from celery import Celery, Task, chain, chord, group, shared_task
 from celery.exceptions import Reject
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
@@ -20,7 +20,7 @@ from chronosdb.contrib.celery import through_outbox
 
 
 def make_app(url: str, directory: Path, **settings: object) -> Celery:
-    app = Celery("celery_app", set_as_current=False)
+    app = Celery("celery_app", set_as_current=False, task_cls=settings.pop("task_cls", None))
     (directory / "results").mkdir(exist_ok=True)
     defaults = {
         "broker_url": url,
@@ -95,7 +95,16 @@ def transactional(task, way: str) -> None:
         if way == "retry":
             raise task.retry(countdown=0)
         steps = [record.si(way), total.si(1)]
-        task.replace({"task": steps[0], "chain": chain(steps), "group": group(steps)}[way])
+        total.apply_async((1,), link=record.si("rolled back"))
+        chord([record.si("rolled back")], total.si(1)).delay()
+        canvases = {
+            "task": lambda: steps[0],
+            "chain": lambda: chain(steps),
+            "group": lambda: group(steps),
+            "chord": lambda: chord([chain(total.si(1), total.si(1)), total.si(1)], steps[0]),
+            "nested": lambda: chain(group(total.si(1), total.si(1)), *steps),
+        }
+        task.replace(canvases[way]())
 
 
 class Enclosed(Task):
@@ -112,8 +121,24 @@ class Enclosed(Task):
 
 
 @shared_task(name="enclosed", base=Enclosed)
-def enclosed() -> None:
+def enclosed(fails: bool = False) -> None:
     record.si("rolled back").delay()
+    if fails:
+        raise LookupError
+
+
+@shared_task(name="refund")
+def refund(_request, _error, _traceback) -> None:
+    """An errback that Celery calls in the failed task's process. Its transaction rolls back."""
+    with closing(sqlite3.connect("shop.db")) as sql, through_outbox(sql):
+        outbox.create_table(sql)
+        record.delay("rolled back")
+    note("refund")
+
+
+@shared_task(name="broken")
+def broken() -> None:
+    raise LookupError
 
 
 @shared_task(name="gated", bind=True)
@@ -137,5 +162,11 @@ def fatal(task) -> str:
 
 
 if settings := os.environ.get("TEST_CELERY"):
-    app = make_app(directory=Path.cwd(), **json.loads(settings))
+    settings = json.loads(settings)
+    if settings.pop("neighbours", False):
+        import celery_neighbours
+
+        celery_neighbours.install()
+        settings |= celery_neighbours.SETTINGS | {"task_cls": celery_neighbours.FlaskTask}
+    app = make_app(directory=Path.cwd(), **settings)
     app.set_default()

@@ -31,7 +31,7 @@ def until(condition: Callable[[], T], timeout_s: float = 40) -> T:
 def close_clients(addresses: str | None = None) -> None:
     """Close the clients that would otherwise try to reach a stopped node until exit."""
     for key in [one for one in broker._brokers if addresses in {None, one[1].addresses}]:
-        broker._brokers.pop(key).db.close()
+        broker._brokers.pop(key).close()
 
 
 class Site:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import datetime as dt
 from contextlib import ExitStack
+from functools import partial
 from hashlib import sha256
 from itertools import pairwise
 from unittest.mock import Mock, patch
+from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery
+from celery.beat import Scheduler as CeleryScheduler
 from celery.exceptions import ImproperlyConfigured
 from celery.schedules import BaseSchedule, crontab, schedule
 
@@ -169,6 +172,51 @@ def test_a_crontab_is_not_made_up_past_its_starting_deadline(db, name, beats, st
     assert sent(db, name, [start_ms + 2 * HOUR_MS])
 
 
+def test_each_occurrence_passes_through_apply_entry(db, name, beats, start_ms):
+    def monitored(scheduler, entry, **options):
+        entry.options["headers"] = {"monitor": entry.name}
+        apply_entry(scheduler, entry, **options)
+
+    apply_entry = CeleryScheduler.apply_entry
+    with patch.object(CeleryScheduler, "apply_entry", monitored):
+        beats(start_ms + 5).run_at(start_ms + HOUR_MS)
+    [event] = db.replay(f"{name}.celery")
+    assert event.json()["headers"]["monitor"] == "e"
+
+
+@pytest.mark.usefixtures("db")
+@pytest.mark.parametrize(
+    "clock",
+    [
+        lambda now: now + dt.timedelta(minutes=20),
+        lambda now: now.replace(microsecond=0) - dt.timedelta(days=400, minutes=20),
+        lambda now: now.replace(tzinfo=None),
+        lambda now: now.astimezone(ZoneInfo("Asia/Kolkata")),
+    ],
+    ids=["ahead", "behind", "naive", "zoned"],
+)
+@pytest.mark.parametrize("rule", [partial(crontab, minute=0), partial(schedule, 2500)])
+def test_a_schedule_on_another_clock_is_sent_when_celery_sends_it(server, name, clock, rule):
+    def minutes_of(kind, broker):
+        start = dt.datetime.now(dt.UTC).replace(hour=0, minute=5, second=0, microsecond=0)
+        now, minutes = start, []
+        with Celery(broker=broker, set_as_current=False) as app:
+            app.now = lambda: now
+            own = rule(nowfun=lambda: clock(now), app=app)
+            app.conf.update(
+                beat_schedule={"e": {"task": "t", "schedule": own}}, result_expires=None
+            )
+            scheduler = kind(app)
+            scheduler.send_task = lambda *_, **__: minutes.append(round((now - start).seconds / 60))
+            while now < start + dt.timedelta(hours=3):
+                now += dt.timedelta(seconds=max(scheduler.tick(), 0) + 0.02)
+        return minutes
+
+    theirs = minutes_of(CeleryScheduler, "memory://")
+    assert len(theirs) >= 3
+    assert minutes_of(Scheduler, f"chronos://{server}/{name}") == theirs
+
+
 def test_what_cannot_work_is_refused_at_the_start(beats):
     with pytest.raises(ImproperlyConfigured, match="entry 'e' cannot be computed"):
         beats(0, BaseSchedule())
@@ -211,7 +259,7 @@ def test_a_subclass_of_crontab_rests_after_a_run_in_a_repeated_hour():
     app.conf.timezone = "Europe/Berlin"
     second_pass = "2030-10-27T01:15Z"
     rule = Own(30, 2, app=app, nowfun=lambda: dt.datetime.fromisoformat(second_pass))
-    assert not ask(rule, ms(second_pass), app.timezone)[0]
+    assert not ask(rule, rule.now().astimezone(app.timezone), rule.is_due)[0]
 
 
 def test_recent_occurrences_are_all_due_and_of_old_ones_the_last():

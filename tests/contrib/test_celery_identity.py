@@ -7,11 +7,14 @@ from random import Random
 from uuid import UUID
 
 import pytest
-from celery import Celery
+from celery import Celery, chord
+from celery.app.trace import build_tracer
 from celery.signals import before_task_publish
 
+from chronosdb.client.network.connection import Connection
 from chronosdb.client.sync import SyncClient, connect
 from chronosdb.contrib.celery import through_outbox
+from chronosdb.contrib.celery.continuation import may_be_continuation
 from chronosdb.contrib.outbox.dsn import open_table
 from chronosdb.contrib.outbox.relay import Relay
 from tests.contrib.celery_support import Site, close_clients, until
@@ -81,14 +84,55 @@ def remind(server, name):
         yield task
 
 
-def test_a_delayed_task_without_an_id_is_sent_without_a_look_up(db, name, remind, monkeypatch):
-    first = remind.apply_async(countdown=3600)  # This also creates the queue.
-    looked_up, get = [], SyncClient.get
-    monkeypatch.setattr(SyncClient, "get", lambda *a, **k: looked_up.append(a) or get(*a, **k))
-    remind.apply_async(countdown=3600)
-    assert (looked_up, db.count_pending(f"{name}.celery")) == ([], 2)
-    remind.apply_async(countdown=3600, task_id=first.id)
-    assert looked_up
+@pytest.fixture
+def requests(monkeypatch):
+    """The names of the requests that clients send, without those that only list topics."""
+    sent, encode = [], Connection._encode
+
+    def note(connection, message):
+        if type(message).__name__ not in {"ListTopics", "DescribeTopic", "Ping"}:
+            sent.append(type(message).__name__)
+        return encode(connection, message)
+
+    monkeypatch.setattr(Connection, "_encode", note)
+    return sent
+
+
+@pytest.mark.parametrize("options", [{}, {"task_id": "new"}, {"task_id": "own"}, {"retries": 1}])
+def test_a_delayed_task_is_sent_in_one_request(db, name, remind, requests, options):
+    for priority, task_id in [(3, "other"), (0, "own")]:  # These also create the queue.
+        remind.apply_async(countdown=3600, task_id=task_id, priority=priority)
+    requests.clear()
+    remind.app.send_task("remind", countdown=3600, **options)
+    assert requests == ["GuardedReplace"]
+    assert db.count_pending(f"{name}.celery") == (1 if options.get("task_id") == "own" else 2)
+
+
+def test_a_schedule_of_an_older_client_is_replaced(db, name, remind):
+    remind.apply_async(countdown=3600, task_id="own")
+    topic = f"{name}.celery"
+    event = db.get(topic, "own")
+    meta = {"task": "remind", "send_id": "old"}
+    db.publish(topic, event.payload, message_id="own", meta=meta, after=3600, replace=True)
+    remind.apply_async(countdown=3600, task_id="own")
+    [waiting] = db.pending(topic)
+    assert waiting.meta["send_id"] != "old"
+
+
+def test_the_relay_looks_up_the_ids_of_a_batch_together(db, name, remind, tmp_path, monkeypatch):
+    with (
+        closing(sqlite3.connect(tmp_path / "db")) as sql,
+        open_table(f"sqlite:///{tmp_path}/db") as table,
+    ):
+        table.create()
+        with sql, through_outbox(sql):
+            for number in range(20):
+                remind.apply_async(countdown=3600, task_id=f"own-{number % 10}")
+        monkeypatch.delattr(SyncClient, "get")
+        relay = Relay(db, None)
+        while relay.step(table):
+            pass
+    assert db.count_pending(f"{name}.celery") == 10
 
 
 @pytest.mark.parametrize("way", ["argument", "signature", "wrapper", "header", "nested"])
@@ -121,14 +165,53 @@ def test_a_generated_id_that_is_used_again_replaces_its_task(db, name, remind, m
 @pytest.mark.usefixtures("db")
 def test_a_continuation_bypasses_the_outbox(server, name, tmp_path):
     site = Site(f"chronos://{server}/{name}", tmp_path)
-    tasks, ways = site.app.tasks, ["retry", "task", "chain", "group"]
+    tasks, ways = site.app.tasks, ["retry", "task", "chain", "group", "chord", "nested"]
     with site.worker("solo"):
         for way in ways:
             site.send("transactional", way)
         site.send("enclosed", link=tasks["record"].si("callback"))
         (tasks["enclosed"].si() | tasks["record"].si("step")).delay()
-        until(lambda: len(site.labels()) >= 6)
-    assert sorted(site.labels()) == sorted([*ways, "callback", "step"])
+        chord([tasks["enclosed"].si()] * 2, tasks["record"].si("body")).delay()
+        site.send("enclosed", link=chord([tasks["total"].si(1)] * 2, tasks["record"].si("linked")))
+        site.send("enclosed", True, link_error=tasks["record"].si("errback"))
+        site.send("broken", link_error=tasks["refund"].s())
+        others = ["callback", "step", "body", "linked", "errback", "refund"]
+        until(lambda: set(site.labels()) >= {*ways, *others})
+    assert sorted(site.labels()) == sorted([*ways, *others])
+
+
+@pytest.mark.usefixtures("db")
+@pytest.mark.parametrize(
+    ("running", "sent", "is_patient"),
+    [
+        ("parent", "callback", True),
+        ("parent", "other", False),
+        ("celery.chord_unlock", "any", True),
+    ],
+)
+def test_only_what_may_be_a_continuation_waits_out_an_outage(remind, running, sent, is_patient):
+    app, answers = remind.app, []
+
+    def note(**_):
+        answers.append(may_be_continuation())
+
+    @app.task(name="sender", shared=False, lazy=False)
+    def sender():
+        app.send_task(sent)
+
+    app.send_task("first")  # This connects the integration's own receiver.
+    before_task_publish.connect(note)
+    request = {
+        "id": "a",
+        "task": running,
+        "delivery_info": {},
+        "callbacks": [app.signature("callback")],
+    }
+    try:
+        build_tracer("sender", sender, app=app, propagate=True)("a", (), {}, request)
+    finally:
+        before_task_publish.disconnect(note)
+    assert answers[0] == is_patient
 
 
 @pytest.mark.usefixtures("db")

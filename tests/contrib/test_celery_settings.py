@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from importlib.metadata import version
+from urllib.parse import urlparse
 
 import pytest
 from hypothesis import given
@@ -37,6 +38,18 @@ def test_the_transport_reports_the_installed_version():
 def test_celerys_list_of_urls_is_one_cluster():
     found = settings("chronos://:t@[::1]:9000?tls=1;chronos://[::1]:9001")
     assert (found.addresses, found.token, found.tls) == ("[::1]:9000,[::1]:9001", "t", True)
+
+
+def test_a_cluster_has_a_url_that_the_standard_library_can_parse():
+    url = "chronos://:t@n1:9000/shop?nodes=n2:9000,n3:9001"
+    assert urlparse(url).port == 9000
+    assert settings(url).addresses == "n1:9000,n2:9000,n3:9001"
+
+
+def test_a_worker_gets_the_key_among_a_tracers_nested_headers():
+    headers = {"chronos_key": "ann", "headers": {"trace": "1"}}
+    nested = Envelope(b"", None, None, headers, {}).headers_for_worker["headers"]
+    assert nested == {"trace": "1", "chronos_key": "ann"}
 
 
 def test_celerys_own_settings_are_not_ignored():

@@ -161,7 +161,7 @@ def test_a_task_commits_with_its_row_through_the_outbox(shop, db, tmp_path):
     until(lambda: shop.times("committed"))
     assert not shop.times("rolled back")
     [event] = until(lambda: list(db.pending("new__p3")))
-    assert (event.message_id, sorted(event.meta)) == (later.id, ["send_id", "task"])
+    assert (event.message_id, sorted(event.meta)) == (later.id, ["schedule", "send_id", "task"])
     assert db.group("new__p3", "celery").mode == "shared"
 
 

@@ -26,7 +26,7 @@ class Entry(NamedTuple):
     timing: tuple[str, str] | int
     argument: int
     queue: str
-    #: For beat, a schedule class with its own `is_due`. Otherwise, `overlap="skip"`.
+    #: For beat, a schedule with a class or a clock of its own. Otherwise, `overlap="skip"`.
     is_special: bool
 
     @property

@@ -5,9 +5,12 @@
 
 import datetime as dt
 from collections import Counter
+from functools import partial
 from random import Random
 from types import SimpleNamespace
+from zoneinfo import ZoneInfo
 
+import celery
 import pytest
 from celery import Celery, beat
 from celery.schedules import crontab, schedstate, schedule
@@ -15,9 +18,11 @@ from celery.schedules import crontab, schedstate, schedule
 from chronosdb.client.sync import connect
 from chronosdb.contrib.celery import Scheduler
 from tests.contrib.celery_support import close_clients
-from tests.deploys.sequences import QUEUES, deploys, seeds
+from tests.deploys.sequences import NAMES, QUEUES, deploys, seeds
 
 pytestmark = pytest.mark.slow
+
+_ORDINARY_TIME = dt.datetime(2090, 6, 1, 0, 5, tzinfo=dt.UTC)
 
 
 class FirstHalf(crontab):
@@ -28,6 +33,23 @@ class FirstHalf(crontab):
             super().is_due(last_run_at).is_due and self.now().minute < 30,
             300 - self.now().timestamp() % 300,
         )
+
+
+class InKolkata(crontab):
+    """A crontab with a zone and a clock of its own."""
+
+    tz = ZoneInfo("Asia/Kolkata")
+
+    def now(self):
+        return self.app.now().astimezone(self.tz)
+
+
+class Delayed(crontab):
+    """A class that has only an estimate of its own, which is not a whole minute."""
+
+    def remaining_estimate(self, last_run_at):
+        delay = dt.timedelta(seconds=30)
+        return super().remaining_estimate(last_run_at - delay) + delay
 
 
 class FromEpoch(schedule):
@@ -46,7 +68,7 @@ class File(dict):
 class FirstPassEntry(beat.ScheduleEntry):
     def is_due(self):
         """Difference: a crontab fires only in the first pass of a repeated hour."""
-        last = self.last_run_at.astimezone(self.app.timezone)
+        last = self.last_run_at.astimezone(self.schedule.now().tzinfo)
         if last.fold and isinstance(self.schedule, crontab):
             last = last.replace(minute=59, fold=0)
         return self.schedule.is_due(last)
@@ -59,6 +81,11 @@ class Reference(beat.PersistentScheduler):
     def __init__(self, app, site):
         self.site = site
         super().__init__(app)
+
+    def tick(self):
+        """Before Celery 5.6, an entry that is asked early stays first in the heap, and delays the others."""
+        self._heap = None
+        return super().tick()
 
     def _open_schedule(self):
         """Difference: the file is that of all processes that ran last."""
@@ -109,7 +136,8 @@ class Mortal(Scheduler):
 class Site:
     """The beat processes of one application, on a virtual clock."""
 
-    def __init__(self, kind, url, name, rng):
+    def __init__(self, kind, url, name, rng, seed):
+        self.seed = seed
         self.kind, self.url, self.name, self.rng = kind, url, name, rng
         self.processes, self.last = [], []
         self.now = self.killed_in = None
@@ -125,7 +153,7 @@ class Site:
         app.conf.beat_schedule = {
             name: {
                 "task": entry.task,
-                "schedule": self.schedule(entry),
+                "schedule": self.schedule(name, entry, app),
                 "args": [entry.argument],
                 "options": {"queue": entry.queue},
             }
@@ -133,10 +161,14 @@ class Site:
         }
         return self.kind(app, self)
 
-    def schedule(self, entry):
+    def schedule(self, name, entry, app):
         if isinstance(entry.timing, int):
             return FromEpoch(entry.timing) if self.kind is Reference else entry.timing
-        return (FirstHalf if entry.is_special else crontab)(*entry.timing)
+        if not entry.is_special:
+            return crontab(*entry.timing)
+        with_clock = partial(crontab, nowfun=lambda: app.now().astimezone(InKolkata.tz))
+        kinds = FirstHalf, InKolkata, Delayed, with_clock
+        return kinds[(self.seed + NAMES.index(name)) % len(kinds)](*entry.timing)
 
     def run(self, phase):
         self.now = phase.start
@@ -166,7 +198,8 @@ class Site:
 @pytest.mark.parametrize("seed", seeds(8))
 def test_beat_sends_what_celerys_scheduler_does(chronos_node, seed):
     rng, sends = Random(seed), 0
-    phases = deploys(rng)
+    # Before 5.5.2, Celery's own crontab is wrong around a change of the clocks.
+    phases = deploys(rng, None if celery.VERSION >= (5, 5, 2) else _ORDINARY_TIME)
     applications = {"shop": phases}
     if seed % 4 == 0:
         applications["billing"] = deploys(rng, phases[0].start)
@@ -175,8 +208,8 @@ def test_beat_sends_what_celerys_scheduler_does(chronos_node, seed):
             db.create_topic(topic)
         try:
             for name, its_phases in applications.items():
-                theirs = Site(Reference, "memory://", name, rng)
-                ours = Site(Mortal, f"chronos://{chronos_node.address}", name, rng)
+                theirs = Site(Reference, "memory://", name, rng, seed)
+                ours = Site(Mortal, f"chronos://{chronos_node.address}", name, rng, seed)
                 for phase in its_phases:
                     theirs.run(phase)
                     ours.run(phase)

@@ -46,6 +46,8 @@ MEASURING = [
     for line in pyproject()["project"]["optional-dependencies"][extra]
 ]
 DEVELOPMENT = [requirement_name(line) for line in pyproject()["dependency-groups"]["dev"]]
+#: Libraries that only the tests of the Celery integration load.
+NEIGHBOURS = pyproject()["dependency-groups"]["celery-neighbours"]
 #: Distributions whose module has another name.
 MODULES = {
     "django-tasks": "django_tasks",
@@ -87,7 +89,7 @@ def imports() -> dict[str, set[str]]:
 
 
 def test_the_document_lists_exactly_the_declared_dependencies() -> None:
-    assert sorted(rows()) == sorted({*RUNTIME, *DEVELOPMENT, *MEASURING})
+    assert sorted(rows()) == sorted({*RUNTIME, *DEVELOPMENT, *NEIGHBOURS, *MEASURING})
 
 
 @pytest.mark.parametrize("library", [*RUNTIME, *OPTIONAL, "pytest"])

@@ -22,6 +22,8 @@ from chronosdb.client.sync import SyncClient
 
 #: The event header of a schedule that also replaces other tasks under its id.
 REPLACES_ANY: Final = "replaces_any"
+#: The event header by which a node can tell a schedule. Those of 0.5.0 and earlier lack it.
+SCHEDULE: Final = "schedule"
 
 _BAND: Final = re.compile(r"(.+)__p([0-9]{1,3})")
 _ID_BYTES: Final = 128
@@ -47,6 +49,11 @@ class Identity(NamedTuple):
         """The event id that only schedules of this identity take."""
         suffix = f"/{self.key.hex()}" if self.key else ""
         return event_id(f"{self.task_id}/{self.task or '*'}{suffix}")
+
+    @property
+    def rival_headers(self) -> dict[str, str | bool]:
+        """Event headers that prove that `replaces` holds for an event with the same key."""
+        return {SCHEDULE: True} if self.task is None else {SCHEDULE: True, "task": self.task}
 
     def replaces(self, earlier: Event | StoredEvent) -> bool:
         """Tell whether an event under one of these ids is a schedule that must give way."""

@@ -1,12 +1,13 @@
 """A scheduler for `celery beat` that any number of processes can run at once, without a leader.
 
-One process claims an occurrence, calls `apply_async`, and commits the task together with the entry's
+One process claims an occurrence, calls `apply_entry`, and commits the task together with the entry's
 last run. If it dies first, another takes over. The transaction's id names the entry and the time, so
 the cluster commits only one even if both live.
 """
 
 from __future__ import annotations
 
+import datetime as dt
 import logging
 from contextlib import suppress
 from dataclasses import dataclass
@@ -22,7 +23,14 @@ from chronosdb.contrib.celery.beat_store import RENEWAL_MS, BeatStore, EntryId, 
 from chronosdb.contrib.celery.broker import Broker
 from chronosdb.contrib.celery.diversion import Diversion, diverted
 from chronosdb.contrib.celery.names import uuid_of
-from chronosdb.contrib.celery.occurrences import LATE_MS, ask, following, has_own_rule, upcoming
+from chronosdb.contrib.celery.occurrences import (
+    LATE_MS,
+    ask,
+    following,
+    has_own_rule,
+    last_run,
+    upcoming,
+)
 from chronosdb.contrib.celery.topics import or_create
 from chronosdb.contrib.celery.transport import Transport
 from chronosdb.contrib.task_identity import digest
@@ -39,6 +47,8 @@ class _Run(NamedTuple):
     name: str
     #: The entry's last run, once this is committed.
     last_ms: int
+    #: The same on the clock of a schedule that is asked, in ISO 8601.
+    own_time: str | None
     #: The topic and the other arguments of each publish.
     events: list[tuple[str, dict[str, Any]]]
 
@@ -50,6 +60,8 @@ class _Progress:
     id: EntryId
     key: str
     last_ms: int
+    #: As in `_Run`.
+    own_time: str | None = None
     #: When a schedule with its own `is_due` wants to be asked again.
     ask_ms: int = 0
     #: Kept through an outage, because a second `apply_async` could find the first one's lock.
@@ -67,6 +79,8 @@ class Scheduler(beat.Scheduler):
         self._roster: Roster | None = None
         #: When the cluster was last out of reach.
         self._outage_ms = 0
+        #: The error of the last `apply_async`, which `apply_entry` only logs.
+        self._failure: Exception | None = None
         super().__init__(*arguments, **options)
 
     def setup_schedule(self) -> None:
@@ -77,7 +91,7 @@ class Scheduler(beat.Scheduler):
             raise ImproperlyConfigured("this beat_scheduler needs a broker_url with chronos://")
         for entry in self.schedule.values():
             try:
-                if not has_own_rule(entry.schedule):
+                if not self._must_ask(entry):
                     following(entry.schedule, self._now_ms())
             except _INCOMPUTABLE as error:
                 raise ImproperlyConfigured(
@@ -100,6 +114,14 @@ class Scheduler(beat.Scheduler):
             self._outage_ms = self._now_ms()
             return _RETRY_MS / 1000
         return max(0.0, (wake_ms - self._now_ms()) / 1000)
+
+    def apply_async(self, *arguments: Any, **options: Any) -> Any:
+        """Send an entry's task, as Celery's scheduler does."""
+        try:
+            return super().apply_async(*arguments, **options)
+        except beat.SchedulingError as error:
+            self._failure = error
+            raise
 
     @property
     def info(self) -> str:
@@ -154,9 +176,17 @@ class Scheduler(beat.Scheduler):
         if progress.uncommitted is not None:
             self._commit(entry, progress, progress.uncommitted)
             return now_ms
-        if has_own_rule(entry.schedule):
+        if self._must_ask(entry):
             return self._advance_by_asking(entry, progress, now_ms)
         return self._advance_by_estimate(entry, progress, now_ms)
+
+    def _must_ask(self, entry: Any) -> bool:
+        """Tell whether an entry's schedule, its class or this scheduler has a rule of its own."""
+        return (
+            has_own_rule(entry.schedule)
+            or type(entry).is_due is not beat.ScheduleEntry.is_due
+            or type(self).is_due is not beat.Scheduler.is_due
+        )
 
     def _advance_by_estimate(self, entry: Any, progress: _Progress, now_ms: int) -> int:
         """Advance a schedule whose times all processes can compute ahead."""
@@ -183,59 +213,84 @@ class Scheduler(beat.Scheduler):
             return progress.ask_ms
         self._catch_up(progress)
         try:
-            is_due, wait_ms = ask(entry.schedule, progress.last_ms, self.app.timezone)
+            now = dt.datetime.fromtimestamp(self._now_ms() / 1000, self.app.timezone)
+            last = last_run(entry.schedule, progress.last_ms, progress.own_time, now)
+            progress.own_time = last.isoformat()
+            is_due, wait_ms = ask(entry.schedule, last, partial(self._is_due_after, entry))
         except Exception:
             log.exception("beat: cannot tell whether %s is due, and asks again later", entry.name)
             is_due, wait_ms = False, None
         now_ms = self._now_ms()
         if is_due:
             due_ms = now_ms = max(now_ms, progress.last_ms + 1)
-            with suppress(*_INCOMPUTABLE):  # A process of 0.4.0 gives the occurrence this time.
+            with suppress(Exception):  # An older process may give the occurrence this time.
                 due_ms = min(now_ms, upcoming(entry.schedule, progress.last_ms, now_ms))
             claimed_ms = self._claim(f"{progress.key}/after {progress.last_ms}", due_ms)
             if claimed_ms is None:
                 return now_ms + _RETRY_MS
-            self._send(entry, progress, claimed_ms, last_ms=now_ms)
+            has_clock = hasattr(entry.schedule, "now")
+            own_time = entry.default_now().isoformat() if has_clock else None
+            self._send(entry, progress, claimed_ms, last_ms=now_ms, own_time=own_time)
         progress.ask_ms = now_ms + (wait_ms or self._interval_ms)
         return progress.ask_ms
 
+    def _is_due_after(self, entry: Any, last: dt.datetime) -> Any:
+        entry.last_run_at = last
+        return self.is_due(entry)
+
     def _catch_up(self, progress: _Progress) -> bool:
         """Learn of the runs that other processes have sent, and return whether there were any."""
-        known_ms = progress.last_ms
-        progress.last_ms = max(known_ms, self._store.last_ms(progress.key) or 0)
-        return progress.last_ms > known_ms
+        last_ms, own_time = self._store.last_run(progress.key)
+        if last_ms is None or last_ms < progress.last_ms:
+            return False
+        is_news = last_ms > progress.last_ms
+        progress.last_ms = last_ms
+        if is_news or own_time is not None:
+            progress.own_time = own_time
+        return is_news
 
     def _claim(self, turn: str, due_ms: int) -> int | None:
         return self._store.claim(turn, due_ms, self._now_ms(), outage_ms=self._outage_ms)
 
-    def _send(self, entry: Any, progress: _Progress, due_ms: int, *, last_ms: int) -> None:
-        run = _Run(f"{self._store.topic}/{progress.key}/{due_ms}", last_ms, [])
+    def _send(
+        self,
+        entry: Any,
+        progress: _Progress,
+        due_ms: int,
+        *,
+        last_ms: int,
+        own_time: str | None = None,
+    ) -> None:
+        run = _Run(f"{self._store.topic}/{progress.key}/{due_ms}", last_ms, own_time, [])
         # A process that takes over names the task alike.
         sent = self.Entry(**dict(entry, options={"task_id": uuid_of(run.name), **entry.options}))
         collect = Diversion(
             lambda topic, **event: run.events.append((topic, event)), is_offline=False
         )
-        try:
-            with diverted(collect):
-                self.apply_async(sent, advance=False)
-        except beat.SchedulingError as error:
-            if _is_outage(error.__context__):
-                raise OperationalError(str(error.__context__)) from error
-            log.exception("beat: an occurrence of %s is skipped", entry.name)
-            progress.last_ms = last_ms
-        else:
+        self._failure = None
+        with diverted(collect):
+            self.apply_entry(sent, producer=None)  # Monitors such as Sentry wrap this method.
+        failure = cast("Exception | None", self._failure)
+        if failure is None:
             progress.uncommitted = run
             self._commit(entry, progress, run)
+        elif _is_outage(failure.__context__):
+            raise OperationalError(str(failure.__context__)) from failure
+        else:
+            log.error("beat: an occurrence of %s is skipped", entry.name)
+            progress.last_ms = last_ms
+            progress.own_time = own_time
 
     def _commit(self, entry: Any, progress: _Progress, run: _Run) -> None:
         try:
-            if or_create(partial(self._transact, progress, run), self._recreate_topics):
-                log.info("Scheduler: Sending due task %s (%s)", entry.name, entry.task)
+            if not or_create(partial(self._transact, progress, run), self._recreate_topics):
+                log.info("beat: another process has already sent this run of %s", entry.name)
         except ChronosError as error:
             if error.retryable:
                 raise
             log.exception("beat: an occurrence of %s is skipped", entry.name)
         progress.last_ms = run.last_ms
+        progress.own_time = run.own_time
         progress.uncommitted = None
 
     def _transact(self, progress: _Progress, run: _Run) -> bool:
@@ -243,7 +298,7 @@ class Scheduler(beat.Scheduler):
         with self._broker.db.transaction(id=f"beat-{digest(run.name)}") as tx:
             for topic, event in run.events:
                 tx.publish(topic, **event)
-            self._store.record(tx, progress.id, progress.key, run.last_ms)
+            self._store.record(tx, progress.id, progress.key, run.last_ms, run.own_time)
         return not tx.duplicate
 
     def _recreate_topics(self) -> None:

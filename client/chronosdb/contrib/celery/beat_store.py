@@ -1,6 +1,6 @@
 """What beat processes share, as events in one topic.
 
-- A *marker* holds an entry's last run.
+- A *marker* holds an entry's last run, and in a header, what the schedule's own clock showed then.
 - An *owner* says which entry uses its bare name as its key, as all did in 0.4.0.
 - A *roster* lists the entries of one release of an application, and when a process last ran it.
 - A *claim* gives one process the right to call `apply_async` for an occurrence.
@@ -29,6 +29,7 @@ _ENDED_MS: Final = 2 * RENEWAL_MS
 #: The time after which another process takes over a claimed occurrence.
 CLAIM_MS: Final = 15_000
 
+_OWN_CLOCK: Final = "last_run_at"
 _DAY_MS: Final = 24 * 3_600_000
 _REMEMBERED_MS: Final = 400 * _DAY_MS
 _SETTINGS: Final = {
@@ -82,8 +83,15 @@ class BeatStore:
 
     def last_ms(self, key: str) -> int | None:
         """Return the time in an entry's marker."""
+        return self.last_run(key)[0]
+
+    def last_run(self, key: str) -> tuple[int | None, str | None]:
+        """Return the time in an entry's marker, and that on its schedule's clock if it has one."""
         marker = self._db.get(self.topic, event_id(key))
-        return None if marker is None else int(marker.payload)
+        if marker is None:
+            return None, None
+        own = marker.meta.get(_OWN_CLOCK)
+        return int(marker.payload), None if own is None else str(own)
 
     def resume(self, name: str, key: str, zone: str, rosters: list[Roster], now_ms: int) -> int:
         """Return the time from which a starting process continues an entry, and store it.
@@ -106,9 +114,12 @@ class BeatStore:
             self._db.publish(self.topic, replace=True, **_marker(key, from_ms))
         return max(stored_ms, from_ms)
 
-    def record(self, tx: Transaction, entry: EntryId, key: str, last_ms: int) -> None:
+    def record(
+        self, tx: Transaction, entry: EntryId, key: str, last_ms: int, own_time: str | None
+    ) -> None:
         """Add an entry's new last run to the transaction that sends it."""
-        tx.publish(self.topic, replace=True, **_marker(key, last_ms))
+        meta = {} if own_time is None else {_OWN_CLOCK: own_time}
+        tx.publish(self.topic, replace=True, meta=meta, **_marker(key, last_ms))
         if key == entry.name:
             tx.publish(self.topic, replace=True, **_owner(entry, last_ms))
 

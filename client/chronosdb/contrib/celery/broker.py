@@ -2,25 +2,27 @@
 
 from __future__ import annotations
 
+import math
 import os
 from collections.abc import Mapping
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, Final, NamedTuple
 
 from kombu.exceptions import ChannelError
 
 from chronosdb.client import ChronosError, ConnectionLost
-from chronosdb.client.sync import connect
-from chronosdb.contrib.celery.bindings import Bindings
-from chronosdb.contrib.celery.continuation import is_continuation
-from chronosdb.contrib.celery.diversion import current_diversion
+from chronosdb.client.sync import SyncClient, connect
+from chronosdb.contrib.celery.bindings import Binding, Bindings
+from chronosdb.contrib.celery.continuation import may_be_continuation
+from chronosdb.contrib.celery.diversion import Diversion, current_diversion, is_offline
 from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.exchange_rows import Route, targets, unbound
 from chronosdb.contrib.celery.mailboxes import Mailbox, Mailboxes
 from chronosdb.contrib.celery.names import Names, is_reply_queue
 from chronosdb.contrib.celery.notices import Notices
 from chronosdb.contrib.celery.queues import Queues
 from chronosdb.contrib.celery.revocation import Revocations, revoked_ids
-from chronosdb.contrib.celery.runtime import now_s, sleep
+from chronosdb.contrib.celery.runtime import at_exit, now_s, sleep
 from chronosdb.contrib.celery.settings import Settings
 from chronosdb.contrib.celery.storing import blind_event
 from chronosdb.contrib.celery.watch import Watch
@@ -39,6 +41,9 @@ _DOWN_S: Final = 2.0
 _QUICK_S: Final = 0.5
 #: How long each attempt to send a task's continuation waits for a node. Celery drops one that it cannot send.
 _CONTINUATION_S: Final = 150.0
+#: How long a task for the outbox may ask for its exchange's bindings, and the pause if that fails.
+_ASK_S: Final = 0.25
+_UNASKED_S: Final = 10.0
 
 
 class Exchange(NamedTuple):
@@ -52,17 +57,21 @@ class Broker:
     """A cluster, seen from one process. It connects on first use, and stays open until exit."""
 
     def __init__(self, settings: Settings, steps: tuple[int, ...]) -> None:
-        self.db = connect(
+        self._prefix = settings.prefix
+        self._connect = partial(
+            connect,
             settings.addresses,
             token=settings.token,
             tls=settings.tls_context(),
-            timeout=settings.timeout,
             client_name="chronosdb-celery",
             lazy=True,
         )
+        self.db = self._connect(timeout=settings.timeout)
         self.names = names = Names(settings.prefix)
         self.exchanges: dict[str, Exchange] = {}
         self.bindings = Bindings(self.db, names.bindings)
+        #: The bindings that are not stored yet, because they were declared inside `through_outbox`.
+        self.unstored: set[Binding] = set()
         self.queues = Queues(self.db, names, self.bindings, steps, settings.layouts)
         self.mailboxes = Mailboxes(self.db, names, self.bindings)
         self.revocations = Revocations(self.db, names.revoked)
@@ -72,6 +81,8 @@ class Broker:
         self.notices: Notices | None = None
         #: The last error that outlasted the client's retries, and when it was raised.
         self._outage: tuple[str, float] | None = None
+        #: Until then, a task for the outbox does not ask a node for bindings.
+        self._unasked_until_s = -math.inf
 
     def check(self, *, is_patient: bool) -> None:
         """Raise unless a node answers.
@@ -79,7 +90,7 @@ class Broker:
         kombu follows a failed request with several attempts to connect. The client has retried
         already, so they take another timeout each only if the application `is_patient`.
         """
-        is_continuing = is_continuation()
+        is_continuing = may_be_continuation()
         if (
             not (is_patient or is_continuing)
             and self._outage is not None
@@ -119,11 +130,17 @@ class Broker:
         if mailbox.bindings and all(one.kind == "fanout" for one in mailbox.bindings):
             return False
         self.declare(mailbox.name, mailbox.arguments)
-        self.queues.create(mailbox.name, 0)
-        for binding in mailbox.bindings:
-            self.bindings.add(binding)
+        self.unstored |= mailbox.bindings
+        if not is_offline():
+            self.queues.create(mailbox.name, 0)
+            self._store_bindings()
         self.mailboxes.delete(mailbox.name)
         return True
+
+    def _store_bindings(self) -> None:
+        for binding in list(self.unstored):
+            self.bindings.add(binding)
+            self.unstored.discard(binding)
 
     def publish(self, envelope: Envelope, send_id: str, *, mandatory: bool) -> None:
         """Route a message and store it.
@@ -143,21 +160,70 @@ class Broker:
             for mailbox in self.mailboxes.matching(exchange, routing_key):
                 self.keep(mailbox)
         route = partial(self._route, envelope, send_id, optional=optional)
-        if optional and self.notices is not None:
+        diversion = current_diversion()
+        if diversion is not None and diversion.is_offline and optional:
+            (self.notices or self._offline_notices).add(route, may_wait=False)
+        elif diversion is not None and diversion.is_offline and envelope.task_id is not None:
+            self._route_offline(envelope, send_id, diversion)
+        elif optional and self.notices is not None:
             self.notices.add(route)
         else:
             route()
 
+    @cached_property
+    def _offline_notices(self) -> Notices:
+        notices = Notices()
+        at_exit(notices.flush)
+        return notices
+
+    @cached_property
+    def _impatient(self) -> SyncClient:
+        return self._connect(timeout=_ASK_S)
+
+    def close(self) -> None:
+        """Close the clients, which otherwise stay open until exit."""
+        self.db.close()
+        if "_impatient" in vars(self):
+            self._impatient.close()
+
     def _route(self, envelope: Envelope, send_id: str, *, optional: bool) -> None:
+        self._store_bindings()
+        bindings = self.bindings.of(envelope.exchange, cached=optional)
+        self._put_all(targets(bindings, envelope.routing_key), envelope, send_id, optional=optional)
+
+    def _route_offline(self, envelope: Envelope, send_id: str, diversion: Diversion) -> None:
+        """Route a task for the outbox if a node answers at once, or else leave that to the relay."""
         exchange, routing_key = envelope.exchange, envelope.routing_key
-        bindings = self.bindings.of(exchange, cached=optional)
-        targets = {binding.queue for binding in bindings if binding.matches(routing_key)}
-        if not (targets or optional):
-            raise ChannelError(
-                f"no queue is bound to exchange {exchange!r} for routing key {routing_key!r}, so"
-                " the message was not sent; add the queue to task_queues, or start its worker once"
-            )
-        for queue in sorted(targets):
+        own = [binding for binding in list(self.unstored) if binding.exchange == exchange]
+        if now_s() >= self._unasked_until_s:
+            try:
+                stored = Bindings(self._impatient, self.names.bindings).of(exchange)
+            except ChronosError as error:
+                if not error.retryable:
+                    raise
+                self._unasked_until_s = now_s() + _UNASKED_S
+            else:
+                queues = targets([*stored, *own], routing_key)
+                self._put_all(queues, envelope, send_id, optional=False)
+                return
+        priority = envelope.properties.get("priority")
+        places = {
+            queue: (self.queues.priorities(queue).band(priority), self.queues.layouts.of(queue))
+            for queue in {"", *self.queues.declared, *self.queues.layouts.queues}
+        }
+        places = {name: one for name, one in places.items() if not name or one != places[""]}
+        route = Route(self._prefix, exchange, routing_key, targets(own, routing_key), places)
+        event = blind_event(envelope, send_id, replaces_any=self._replaces_any)
+        event["meta"] |= route.header()
+        assert diversion.publish_unrouted is not None
+        diversion.publish_unrouted(self.names.bindings, **event)
+
+    def _put_all(
+        self, queues: list[str], envelope: Envelope, send_id: str, *, optional: bool
+    ) -> None:
+        if not (queues or optional):
+            raise ChannelError(unbound(envelope.exchange, envelope.routing_key))
+        for queue in queues:
             self._put(queue, envelope, send_id)
 
     def _put(self, queue: str, envelope: Envelope, send_id: str) -> None:
@@ -167,7 +233,7 @@ class Broker:
             topic = (
                 self.queues.topic_for(queue, envelope, create=not diversion.is_offline)
                 if queue
-                else self.mailboxes.create(envelope.exchange)
+                else self._broadcast_topic(envelope.exchange, create=not diversion.is_offline)
             )
             event = blind_event(envelope, send_id, replaces_any=self._replaces_any)
             if diversion.is_offline:
@@ -180,6 +246,9 @@ class Broker:
             self.queues.put(queue, envelope, send_id, replaces_any=self._replaces_any)
         else:
             self.mailboxes.send(envelope, send_id)
+
+    def _broadcast_topic(self, exchange: str, *, create: bool) -> str:
+        return self.mailboxes.create(exchange) if create else self.names.broadcast(exchange)
 
     def _refresh(self) -> None:
         self.queues.refresh()
@@ -221,6 +290,7 @@ def shared_broker(settings: Settings, steps: tuple[int, ...]) -> Broker:
         broker = Broker(settings, steps)
         for parent in [one for other, one in list(_brokers.items()) if other[1:] == key[1:]]:
             broker.exchanges |= parent.exchanges
+            broker.unstored |= parent.unstored
             broker.queues.inherit(parent.queues)
         _brokers.setdefault(key, broker)
     return _brokers[key]

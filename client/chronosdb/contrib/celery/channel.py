@@ -16,10 +16,12 @@ from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments  # type
 from chronosdb.client import ChronosError, ConnectionLost
 from chronosdb.contrib.celery.bindings import Binding
 from chronosdb.contrib.celery.broker import Broker, Exchange
-from chronosdb.contrib.celery.consumers import Consumer, is_task_consumer
+from chronosdb.contrib.celery.consumers import Consumer
+from chronosdb.contrib.celery.continuation import is_sending_task
 from chronosdb.contrib.celery.diversion import is_offline
 from chronosdb.contrib.celery.early_acks import EarlyAcks
 from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.internals import is_task_consumer, mark_revoked
 from chronosdb.contrib.celery.leases import Lease, Leases
 from chronosdb.contrib.celery.mailboxes import Mailbox
 from chronosdb.contrib.celery.names import is_reply_queue, is_temporary
@@ -75,8 +77,6 @@ class Channel(StdChannel):
         self._tags = count(1)
         #: The temporary queue names declared here. One that has expired is not a stored queue.
         self._temporary: set[str] = set()
-        #: The bindings that are not stored yet, because their task went to the SQL outbox.
-        self._unbound: set[Binding] = set()
         #: The consumers of a parent process, until this one asks for messages.
         self._inherited: dict[str, Consumer] = {}
         strategy = connection.client.transport_options.get("queue_order_strategy")
@@ -174,7 +174,8 @@ class Channel(StdChannel):
             mailbox = broker.mailboxes.declare(queue, arguments)
             self._temporary.add(queue)
             if is_reply_queue(queue):
-                broker.mailboxes.bind(mailbox, Binding("", "direct", queue, queue))
+                bind = broker.mailboxes.bind_soon if is_offline() else broker.mailboxes.bind
+                bind(mailbox, Binding("", "direct", queue, queue))
             return Declared(queue, len(mailbox))
         else:
             broker.declare(queue, arguments)
@@ -185,7 +186,11 @@ class Channel(StdChannel):
 
     def _is_stored(self, queue: str) -> bool:
         queues = self.broker.queues
-        return queues.is_declared(queue) or (not queue.endswith(".pidbox") and queues.exists(queue))
+        if queues.is_declared(queue) or queue.endswith(".pidbox"):
+            return queues.is_declared(queue)
+        if is_offline():  # A queue that is declared for a task would become a stored one anyway.
+            return is_sending_task() and not is_reply_queue(queue)
+        return queues.exists(queue)
 
     @_noting_outages
     def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
@@ -194,7 +199,7 @@ class Channel(StdChannel):
         if (mailbox := self.broker.mailboxes.get(queue)) is not None:
             self.broker.mailboxes.bind(mailbox, binding)
         elif is_offline():
-            self._unbound.add(binding)
+            self.broker.unstored.add(binding)
         else:
             self.broker.bindings.add(binding)
 
@@ -270,9 +275,6 @@ class Channel(StdChannel):
         """Send a message, and return once it is on disk."""
         envelope, send_id = message
         envelope.exchange, envelope.routing_key = exchange or "", routing_key or ""
-        while exchange and self._unbound:
-            self.broker.bindings.add(binding := next(iter(self._unbound)))
-            self._unbound.discard(binding)
         self.broker.publish(envelope, send_id, mandatory=mandatory)
 
     # ---- consuming ---------------------------------------------------------------------------
@@ -474,9 +476,7 @@ class Channel(StdChannel):
 
     def _message(self, envelope: Envelope, tag: str, *, redelivered: bool) -> Message:
         if envelope.revoked:
-            from celery.worker.state import revoked  # noqa: PLC0415 - producers do not load this
-
-            revoked.add(envelope.task_id)
+            mark_revoked(envelope.task_id)
         route = {"exchange": envelope.exchange, "routing_key": envelope.routing_key}
         return Message(
             body=envelope.body,  # type: ignore[arg-type]
@@ -485,7 +485,7 @@ class Channel(StdChannel):
             content_encoding=envelope.content_encoding,
             delivery_info={**route, "redelivered": redelivered},
             properties=envelope.properties,
-            headers=envelope.headers,
+            headers=envelope.headers_for_worker,
             channel=self,
         )
 

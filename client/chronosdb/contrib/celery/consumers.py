@@ -19,9 +19,3 @@ class Consumer(NamedTuple):
     mailbox: Mailbox | None
     #: Its rank among the channel's queues, within one band of priorities.
     place: int
-
-
-def is_task_consumer(callback: object) -> bool:
-    """Tell whether a callback is that of the kombu consumer through which a worker gets its tasks."""
-    handler = getattr(getattr(callback, "__self__", None), "on_message", None)
-    return getattr(handler, "__module__", None) == "celery.worker.consumer.consumer"

@@ -1,35 +1,156 @@
 """Recognizes the messages with which Celery continues a task: retry, replacement, chain and callback.
 
-No header marks them all, and kombu connects before it shows a message. So the callers tell.
+We compare each message's fields with the request that the worker is running. We do that in the signal
+`before_task_publish`, because we need the answer while kombu connects, before it shows us the message.
+
+A retry or a replacement has the running task's id, or leads to a task that has it. A callback has
+nothing to tell it from a task that the body sends, so `name_continuations` gives it an id beforehand.
 """
 
 from __future__ import annotations
 
-import inspect
 import sys
-from typing import Final
+from collections.abc import Iterator, Mapping
+from contextvars import ContextVar
+from typing import Any, Final, NamedTuple
+from weakref import WeakKeyDictionary
 
-_TRACE: Final = "celery.app.trace"
-_TASK: Final = "celery.app.task"
-_SENDERS: Final = ("celery.canvas", "celery.app.amqp", "celery.backends.")
+from chronosdb.contrib.celery.runtime import new_id
+
+_CHORD_UNLOCK: Final = "celery.chord_unlock"
+#: Celery's own tasks that do nothing but send the next ones.
+_SENDERS: Final = frozenset({_CHORD_UNLOCK, "celery.chain", "celery.chord", "celery.group"})
+
+
+class _Send(NamedTuple):
+    """A task that is being sent."""
+
+    #: The running request, if a worker's task is sending.
+    request: Any = None
+    is_continuation: bool = False
+    #: Whether it is one, or has the name of a callback that has no id.
+    may_be_continuation: bool = False
+
+
+_current: Final[ContextVar[_Send | None]] = ContextVar("celery_send", default=None)
+#: The next step of each running request's chain. Celery 5.5 removes it from there before it sends it.
+_next_steps: Final[WeakKeyDictionary[Any, Any]] = WeakKeyDictionary()
+
+
+def watch_sends() -> None:
+    """Examine all tasks that this process sends from now on. Without Celery, there are none."""
+    if "celery" in sys.modules:
+        from celery import signals  # noqa: PLC0415 - kombu works without Celery
+
+        signals.task_prerun.connect(_before_run, weak=False, dispatch_uid=__name__)
+        signals.before_task_publish.connect(_before_send, weak=False, dispatch_uid=__name__)
+        signals.after_task_publish.connect(_after_send, weak=False, dispatch_uid=__name__)
+
+
+def is_sending_task() -> bool:
+    """Tell whether this thread is sending a task, and not an event or a control message."""
+    return _current.get() is not None
 
 
 def is_continuation() -> bool:
     """Tell whether this thread is sending the continuation of the task that a worker runs in it."""
+    return _send().is_continuation
+
+
+def may_be_continuation() -> bool:
+    """Like `is_continuation`, but also true in doubt, and so without `name_continuations`."""
+    return _send().may_be_continuation
+
+
+def name_continuations() -> None:
+    """Give an id to each of the tasks that Celery will send when the running one has ended."""
+    if (request := _running_request()) is not None:
+        for task in _successors(request):
+            options = task.setdefault("options", {})
+            options["task_id"] = options.get("task_id") or new_id()
+
+
+def _send() -> _Send:
+    send = _current.get()
+    # A send that has raised has had no `after_task_publish`.
+    is_current = send is not None and send.request and send.request is _running_request()
+    return send if send is not None and is_current else _Send()
+
+
+def _running_request() -> Any:
     celery = sys.modules.get("celery")
-    if celery is None or not celery.current_task or celery.current_task.request.is_eager:
-        return False
-    callee = ""
-    frame = inspect.currentframe()
-    while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        function = frame.f_code.co_name
-        if module in {_TASK, _TRACE} and function in {"__call__", "__protected_call__"}:
-            return False  # The body of a task is sending.
-        if module == _TASK and function in {"retry", "replace"}:
-            return True
-        if module == _TRACE:
-            return callee.startswith(_SENDERS)
-        callee = module
-        frame = frame.f_back
-    return False
+    task = celery.current_app.current_worker_task if celery and celery.current_task else None
+    return None if task is None or task.request.is_eager else task.request
+
+
+def _before_run(task: Any, **_: object) -> None:
+    if chain := task.request.chain:
+        _next_steps[task.request] = chain[-1]
+
+
+def _after_send(**_: object) -> None:
+    _current.set(None)
+
+
+def _before_send(sender: str, body: Any, headers: Mapping[str, Any], **_: object) -> None:
+    if (request := _running_request()) is None:
+        _current.set(_Send())
+        return
+    if isinstance(body, Mapping):  # Task protocol 1 has all fields in the body.
+        fields, arguments, following = body, body.get("args") or (), body
+    else:
+        fields, arguments, following = headers, body[0], body[2]
+    # This task waits for a chord's header, and then sends the body that it has as an argument.
+    chord_body = _ids(arguments[1:2]) if sender == _CHORD_UNLOCK else set()
+    successors = list(_successors(request))
+    is_certain = (
+        request.get("task") in _SENDERS
+        or _repeats(request, sender, fields)
+        or request.id in chord_body | _ids(_links(following))
+        or not _ids(successors).isdisjoint({fields.get("id"), *chord_body})
+    )
+    names = {task.get("task") for task in successors if not _ids(task)}
+    is_possible = sender in names or (sender == _CHORD_UNLOCK and bool(names))
+    _current.set(_Send(request, is_certain, is_certain or is_possible))
+
+
+def _repeats(request: Any, name: str, fields: Mapping[str, Any]) -> bool:
+    """Tell whether a message is the retry or the replacement of a running task."""
+    has_its_id: bool = fields.get("id") == request.id
+    if fields.get("retries") == request.retries + 1:
+        return has_its_id or bool(name == request.get("task"))
+    nesting = fields.get("replaced_task_nesting")
+    return has_its_id if nesting is None else bool(nesting > (request.replaced_task_nesting or 0))
+
+
+def _successors(request: Any) -> Iterator[Any]:
+    """Yield the signatures of the tasks that may directly follow a running one."""
+    next_step = [_next_steps.get(request), (request.chain or [])[-1:]]
+    return _tasks([request.callbacks, request.errbacks, request.chord, next_step], linked=False)
+
+
+def _links(fields: Mapping[str, Any] | None) -> list[Any]:
+    """Return what follows a task, given its message's fields or its signature's options."""
+    return [(fields or {}).get(name) for name in ("chain", "chord", "callbacks", "link")]
+
+
+def _ids(canvas: Any) -> set[str]:
+    found = (task.get("options", {}).get("task_id") for task in _tasks(canvas, linked=True))
+    return set(filter(None, found))
+
+
+def _tasks(canvas: Any, *, linked: bool) -> Iterator[Any]:
+    """Yield the signatures of the single tasks in a canvas, and with `linked`, of all that follow."""
+    waiting = [canvas]
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, list | tuple):
+            waiting += part
+        elif isinstance(part, Mapping):
+            if part.get("subtask_type"):
+                members = part.get("kwargs") or {}
+                waiting += (members.get(name) for name in ("tasks", "header", "body"))
+            if part.get("subtask_type") not in {"chain", "group", "chord"}:
+                yield part
+            if linked:
+                waiting += _links(part.get("options"))

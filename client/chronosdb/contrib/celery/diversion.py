@@ -20,6 +20,8 @@ class Diversion:
     #: Whether it creates missing topics later, so that a task for a named queue needs no node now.
     #: `publish` then also takes the queue's `layout`.
     is_offline: bool
+    #: If so, this takes the same arguments for a task that still has to be routed.
+    publish_unrouted: Callable[..., object] | None = None
 
 
 _current: Final[ContextVar[Diversion | None]] = ContextVar("diversion", default=None)

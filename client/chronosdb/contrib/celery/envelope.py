@@ -75,6 +75,17 @@ class Envelope:
         return (given if isinstance(given, bytes) else str(given).encode()) or None
 
     @property
+    def headers_for_worker(self) -> dict[str, Any]:
+        """The headers, with the key in the place from which Celery copies it to a retry.
+
+        Tracers nest their headers under "headers". Celery then shows the task only those.
+        """
+        nested = self.headers.get("headers")
+        if not isinstance(nested, dict) or _KEY_HEADER not in self.headers:
+            return self.headers
+        return self.headers | {"headers": nested | {_KEY_HEADER: self.headers[_KEY_HEADER]}}
+
+    @property
     def is_old_task(self) -> bool:
         """Whether the message may be a task of protocol 1, which has no headers to say so."""
         return self.task_id is None and "reply_to" in self.properties

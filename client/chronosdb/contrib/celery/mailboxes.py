@@ -13,12 +13,12 @@ from contextlib import ExitStack
 from functools import partial
 from typing import Any, Final
 
-from chronosdb.client import ChronosError, ConnectionLost, ReplayedEvent
+from chronosdb.client import ChronosError, ConnectionLost, ReplayedEvent, Seams
 from chronosdb.client.sync import SyncClient, SyncTail
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import Names
-from chronosdb.contrib.celery.runtime import new_lock, now_s, start_daemon
+from chronosdb.contrib.celery.runtime import new_lock, now_s, sleep, start_daemon
 from chronosdb.contrib.celery.storing import store
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
 
@@ -31,6 +31,8 @@ MAILBOX_BYTES: Final = 32 * 1024 * 1024
 _EXPIRES_S: Final = 60.0
 #: How often a listener looks for expired queues.
 _SWEEP_S: Final = 5.0
+#: How far this machine's clock may be ahead of the node's.
+_CLOCK_ERROR_MS: Final = 60_000
 
 
 class Mailbox:
@@ -124,7 +126,11 @@ class Mailboxes:
         self._bindings = bindings
         self._by_name: dict[str, Mailbox] = {}
         self._listening: set[str] = set()
+        #: For each exchange that `bind_soon` has yet to listen to: since when it should have.
+        self._missed_since_ms: dict[str, int] = {}
+        #: The first lock is held while `bind` waits for a node. The second never is.
         self._lock = new_lock()
+        self._names_lock = new_lock()
 
     def get(self, queue: str) -> Mailbox | None:
         """Return a temporary queue, if this process has it."""
@@ -142,14 +148,14 @@ class Mailboxes:
 
     def declare(self, queue: str, arguments: Mapping[str, Any]) -> Mailbox:
         """Create a temporary queue unless it exists, and return it."""
-        with self._lock:
+        with self._names_lock:
             mailbox = self._by_name.setdefault(queue, Mailbox(queue, arguments))
             mailbox.touch()
         return mailbox
 
     def delete(self, queue: str) -> None:
         """Delete a temporary queue."""
-        with self._lock:
+        with self._names_lock:
             self._by_name.pop(queue, None)
 
     def bind(self, mailbox: Mailbox, binding: Binding) -> None:
@@ -161,10 +167,45 @@ class Mailboxes:
                 if exchange:
                     self._bindings.add(Binding(exchange))
                 tail = stack.enter_context(self._db.tail(topic))
-                listen = partial(self._listen, exchange, tail, stack.pop_all())
+                missed = self._missed(topic, exchange)
+                mailbox.bindings = mailbox.bindings | {binding}
+                listen = partial(self._listen, exchange, tail, stack.pop_all(), missed)
                 start_daemon(listen, "chronosdb-celery")
                 self._listening.add(exchange)
             mailbox.bindings = mailbox.bindings | {binding}
+
+    def bind_soon(self, mailbox: Mailbox, binding: Binding) -> None:
+        """Do what `bind` does, but leave it to a thread to wait for a node."""
+        exchange = binding.exchange
+        mailbox.bindings = mailbox.bindings | {binding}
+        with self._names_lock:  # The listener ends only if it finds no binding under this lock.
+            if exchange in self._listening or exchange in self._missed_since_ms:
+                return
+        self._missed_since_ms[exchange] = Seams().now_ms() - _CLOCK_ERROR_MS
+
+        def bind() -> None:
+            while exchange in self._missed_since_ms:
+                try:
+                    self.bind(mailbox, binding)
+                except ChronosError as error:
+                    if not error.retryable:
+                        log.warning("queue %r receives nothing: %s", mailbox.name, error.message)
+                        break
+                    sleep(_SWEEP_S)
+                else:
+                    break
+            self._missed_since_ms.pop(exchange, None)
+
+        start_daemon(bind, "chronosdb-celery")
+
+    def _missed(self, topic: str, exchange: str) -> list[ReplayedEvent]:
+        """Return the messages for this process that were sent since `bind_soon`, if it was called."""
+        if (since_ms := self._missed_since_ms.get(exchange)) is None:
+            return []
+        events = self._db.replay(topic, by="fired", start=since_ms)
+        missed = [event for event in events if self._receivers(exchange, event)]
+        self._missed_since_ms.pop(exchange, None)
+        return missed
 
     def create(self, exchange: str) -> str:
         """Create an exchange's topic unless it exists, and return its name."""
@@ -177,12 +218,18 @@ class Mailboxes:
         send = partial(store, self._db, topic, envelope, send_id)
         or_create(send, partial(self.create, envelope.exchange))
 
-    def _listen(self, exchange: str, tail: SyncTail, stack: ExitStack) -> None:
+    def _listen(
+        self, exchange: str, tail: SyncTail, stack: ExitStack, missed: list[ReplayedEvent]
+    ) -> None:
+        for earlier in missed:
+            self._route(exchange, earlier)
+        routed = {(one.partition, one.offset) for one in missed}
         sweep_s = now_s() + _SWEEP_S
         with stack:
             try:
                 while True:
-                    if (event := tail.receive(_SWEEP_S)) is not None:
+                    event = tail.receive(_SWEEP_S)
+                    if event is not None and (event.partition, event.offset) not in routed:
                         self._route(exchange, event)
                     if now_s() >= sweep_s:
                         if not self._sweep(exchange):
@@ -196,17 +243,20 @@ class Mailboxes:
                         mailbox.fail(error.message)
 
     def _route(self, exchange: str, event: ReplayedEvent) -> None:
+        for mailbox in self._receivers(exchange, event):
+            mailbox.put(event.payload)
+
+    def _receivers(self, exchange: str, event: ReplayedEvent) -> list[Mailbox]:
         try:
             routing_key = str(Envelope.decode(event.payload).routing_key)
         except ValueError as error:
             log.warning("event %r of exchange %r is skipped: %s", event.message_id, exchange, error)
-            return
-        for mailbox in self.matching(exchange, routing_key):
-            mailbox.put(event.payload)
+            return []
+        return self.matching(exchange, routing_key)
 
     def _sweep(self, exchange: str) -> bool:
         """Delete the expired queues, and return whether the exchange still has any."""
-        with self._lock:
+        with self._lock, self._names_lock:
             self._by_name = {name: one for name, one in self._by_name.items() if not one.expired}
             if not self._bound(exchange):
                 self._listening.remove(exchange)
@@ -215,6 +265,6 @@ class Mailboxes:
     def _bound(self, exchange: str) -> list[Mailbox]:
         return [
             mailbox
-            for mailbox in self._by_name.values()
+            for mailbox in list(self._by_name.values())
             if any(binding.exchange == exchange for binding in mailbox.bindings)
         ]

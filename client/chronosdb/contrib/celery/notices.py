@@ -1,6 +1,7 @@
 """A worker's events and control replies, which a thread sends so that no outage stops the worker.
 
-Celery sends its heartbeats from the event loop, and retries them without end.
+Celery sends its heartbeats from the event loop, and retries them without end. The events that
+an application sends inside `through_outbox` take the same way.
 """
 
 from __future__ import annotations
@@ -29,10 +30,10 @@ class Notices:
         self._failing = False
         start_daemon(self._run, "chronosdb-celery-notices")
 
-    def add(self, send: Callable[[], object]) -> None:
-        """Have `send` called after the earlier ones."""
+    def add(self, send: Callable[[], object], *, may_wait: bool = True) -> None:
+        """Have `send` called after the earlier ones. With `may_wait`, a full queue slows the caller."""
         try:
-            self._sends.put(send, block=not self._failing, timeout=_WAIT_S)
+            self._sends.put(send, block=may_wait and not self._failing, timeout=_WAIT_S)
         except Full:
             self._fail(f"{_WAITING_MAX} are waiting")
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import datetime as dt
 import math
+from collections.abc import Callable
 from typing import Any, Final
 
 from celery import schedules
@@ -13,25 +14,53 @@ _MILLISECOND: Final = dt.timedelta(milliseconds=1)
 _MINUTE_MS: Final = 60_000
 _DAY_MS: Final = 86_400_000
 _REPEATED_MS: Final = 180 * _MINUTE_MS
+_OVERRIDABLE: Final = frozenset({"now", "is_due", "remaining_estimate", "remaining_delta"})
 #: Occurrences up to this late are all sent. Of older ones, only the last is, as in Celery's own beat.
 LATE_MS: Final = 60_000
 
 
 def has_own_rule(schedule: Any) -> bool:
-    """Tell whether a schedule has an `is_due` other than Celery's, which follow their estimates."""
+    """Tell whether a schedule must be asked with `is_due`, because we cannot compute its times ahead.
+
+    We can for Celery's own two classes on the application's clock, and must for a class without `is_due`.
+    """
     is_due = getattr(schedule, "is_due", None)
-    return is_due is not None and getattr(is_due, "__module__", "") != schedules.__name__
+    if is_due is None or getattr(is_due, "__func__", None) is schedules.BaseSchedule.is_due:
+        return False
+    if type(schedule) not in {schedules.schedule, schedules.crontab}:
+        return True
+    return schedule.nowfun is not None or not _OVERRIDABLE.isdisjoint(vars(schedule))
 
 
-def ask(schedule: Any, last_ms: int, zone: dt.tzinfo) -> tuple[bool, int | None]:
+def last_run(schedule: Any, last_ms: int, recorded: str | None, now: dt.datetime) -> dt.datetime:
+    """Return the time of an entry's last run on its schedule's clock, which Celery passes to `is_due`.
+
+    Args:
+        schedule: The schedule, whose clock may have another zone or another time.
+        last_ms: The last run on the application's clock, which shows `now`.
+        recorded: What the schedule's clock showed then, if that is known.
+        now: The application's time, read just before this call.
+    """
+    own_now = schedule.now() if hasattr(schedule, "now") else now
+    last = None if recorded is None else dt.datetime.fromisoformat(recorded)
+    if last is None or (last.tzinfo is None) != (own_now.tzinfo is None):
+        elapsed = now.astimezone(dt.UTC) - (_EPOCH + last_ms * _MILLISECOND)
+        last = (own_now.astimezone(dt.UTC) if own_now.tzinfo else own_now) - elapsed
+    return last.astimezone(own_now.tzinfo) if own_now.tzinfo else last
+
+
+def ask(
+    schedule: Any, last: dt.datetime, is_due: Callable[[dt.datetime], tuple[object, object]]
+) -> tuple[bool, int | None]:
     """Return whether a schedule is due now, and the ms until it wants to be asked again, if it says."""
-    last = (_EPOCH + last_ms * _MILLISECOND).astimezone(zone)
+    zone = last.tzinfo
     # After a run in the second pass of a repeated hour, Celery's crontab can stay due without end.
     while last.fold and isinstance(schedule, schedules.crontab):
         last = (last.astimezone(dt.UTC) - dt.timedelta(minutes=1)).astimezone(zone)
-    is_due, wait_s = schedule.is_due(last)
-    has_wait = isinstance(wait_s, int | float) and math.isfinite(wait_s)
-    return bool(is_due), max(1, math.ceil(wait_s * 1000)) if has_wait else None
+    answer, wait_s = is_due(last)
+    if isinstance(wait_s, int | float) and math.isfinite(wait_s):
+        return bool(answer), max(1, math.ceil(wait_s * 1000))
+    return bool(answer), None
 
 
 def following(schedule: Any, after_ms: int) -> int:

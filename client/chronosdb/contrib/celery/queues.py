@@ -5,17 +5,15 @@ from __future__ import annotations
 import logging
 from collections import defaultdict
 from contextlib import suppress
-from functools import partial
 from typing import Final
 
-from chronosdb.client import ChronosError, Conflict, NotFound
+from chronosdb.client import AuthError, ChronosError, Conflict, NotFound
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.bindings import Binding, Bindings
 from chronosdb.contrib.celery.envelope import Envelope
-from chronosdb.contrib.celery.generated_ids import is_just_generated
 from chronosdb.contrib.celery.names import GROUP, Names
 from chronosdb.contrib.celery.priorities import Priorities
-from chronosdb.contrib.celery.storing import store
+from chronosdb.contrib.celery.storing import store, store_at_once
 from chronosdb.contrib.celery.topics import ensure_topic, group_mode, has_topic, or_create
 from chronosdb.contrib.queue_layout import Layouts
 from chronosdb.contrib.task_identity import Bands, split_band
@@ -44,6 +42,8 @@ class Queues:
         self._bindings = bindings
         self._default = Priorities(steps)
         self._bands = Bands(db)
+        #: The topics for which the user lacks a grant that `store_at_once` needs.
+        self._unguarded: set[str] = set()
         self._declared: dict[str, Priorities] = {}
         #: The topics whose group is known to exist, each with its queue and band.
         self._created: dict[str, tuple[str, int]] = {}
@@ -99,6 +99,11 @@ class Queues:
         """Tell whether any process has declared a queue."""
         return has_topic(self._db, self._names.queue(queue))
 
+    @property
+    def declared(self) -> list[str]:
+        """The queues that this process has declared."""
+        return list(self._declared)
+
     def is_declared(self, queue: str) -> bool:
         """Tell whether this process has declared a queue."""
         return queue in self._declared
@@ -128,11 +133,18 @@ class Queues:
         def create() -> None:
             self.create(queue, split_band(topic)[1])
 
-        may_replace = envelope.is_schedule and not is_just_generated(envelope.task_id)
-        bands = self._bands.beside(topic) if may_replace else ()
-        put = partial(
-            store, self._db, topic, envelope, send_id, bands=bands, replaces_any=replaces_any
-        )
+        def put() -> None:
+            bands = self._bands.beside(topic) if envelope.is_schedule else ()
+            arguments = self._db, topic, envelope, send_id
+            reuses_id = envelope.task_id is not None and (envelope.is_schedule or envelope.is_retry)
+            if reuses_id and topic not in self._unguarded:
+                try:
+                    if store_at_once(*arguments, bands=bands, replaces_any=replaces_any):
+                        return
+                except AuthError:
+                    self._unguarded.add(topic)
+            store(*arguments, bands=bands, replaces_any=replaces_any)
+
         or_create(put, create)
 
     def size(self, queue: str, *, exact: bool) -> int:

@@ -22,6 +22,7 @@ from kombu.serialization import loads
 from chronosdb.client import Event, InvalidArgument, NotFound, Overloaded, Seams
 from chronosdb.client.sync import SyncClient, SyncDelivery
 from chronosdb.contrib.celery.envelope import Envelope
+from chronosdb.contrib.celery.internals import revocation_lasts_ms
 from chronosdb.contrib.celery.names import GROUP
 from chronosdb.contrib.celery.runtime import new_lock
 from chronosdb.contrib.celery.topics import ensure_topic, or_create
@@ -143,6 +144,4 @@ class Revocations:
 
 
 def _is_remembered(revoked_ms: int, now_ms: int) -> bool:
-    from celery.worker.state import REVOKE_EXPIRES  # noqa: PLC0415 - producers do not load this
-
-    return now_ms < revoked_ms + REVOKE_EXPIRES * 1000
+    return now_ms < revoked_ms + revocation_lasts_ms()

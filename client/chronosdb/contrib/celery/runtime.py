@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import atexit
+import os
 import socket
 import threading
 import time
@@ -34,6 +36,12 @@ def new_lock() -> AbstractContextManager[object]:
 def start_daemon(function: Callable[[], None], name: str) -> None:
     """Run `function` in a thread that does not delay interpreter exit."""
     threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def at_exit(function: Callable[[], None]) -> None:
+    """Call `function` when this process exits, but not when a forked child does."""
+    process = os.getpid()
+    atexit.register(lambda: function() if os.getpid() == process else None)
 
 
 class Waker:

@@ -20,7 +20,7 @@ _URL: Final = re.compile(
     re.DOTALL,
 )
 _FILES: Final = {"tls_ca": "ca_certs", "tls_client_cert": "certfile", "tls_client_key": "keyfile"}
-_OPTIONS: Final = ("tls", *_FILES, "timeout")
+_OPTIONS: Final = ("tls", *_FILES, "timeout", "nodes")
 _FLAGS: Final = {"1": True, "true": True, "0": False, "false": False}
 
 
@@ -101,7 +101,7 @@ def read_settings(
     prefix = unquote(parts["prefix"] or "").strip("/")
     prefix = ".".join(filter(None, (prefix, key_prefix)))
     return Settings(
-        parts["addresses"],
+        ",".join(filter(None, (parts["addresses"], query.get("nodes")))),
         token,
         prefix,
         query.get("timeout", "10s"),

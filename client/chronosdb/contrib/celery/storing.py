@@ -3,6 +3,9 @@
 A task's event has the task's id where it can, so that users and revocations find it. But Celery reuses
 an id for retries, and applications reuse ids too. `task_identity` says which waiting task a new one
 replaces. Any other task leaves it the id, and takes another.
+
+`store_at_once` has the node make those checks as part of the publish. Only if another task is in the
+way, or the node is too old for that, does `store` look at the ids one by one.
 """
 
 from __future__ import annotations
@@ -10,16 +13,50 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
+from itertools import product
 from typing import Any, Final
 
-from chronosdb.client import Conflict, PublishResult, StoredEvent
+from chronosdb.client import Conflict, Guard, PublishResult, StoredEvent
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.names import is_uuid
-from chronosdb.contrib.task_identity import REPLACES_ANY, Identity, look_up
+from chronosdb.contrib.task_identity import REPLACES_ANY, SCHEDULE, Identity, look_up
 
 #: How often a send competes with others for an id.
 _TRIES: Final = 3
+
+
+def store_at_once(
+    db: SyncClient,
+    topic: str,
+    envelope: Envelope,
+    send_id: str,
+    *,
+    bands: Sequence[str],
+    replaces_any: bool,
+) -> bool:
+    """Do what `store` does for a task in one request. Return False if that has stored nothing.
+
+    Raises:
+        AuthError: the user may not change the topic, or read those of the `bands`.
+    """
+    identity = _identity(envelope, replaces_any=replaces_any)
+    # An earlier attempt of this send may have found the ids taken.
+    absent = {(topic, send_id), *product(bands, (identity.first_id, identity.second_id))}
+    absent.discard((topic, identity.first_id))
+    guard = Guard(identity.rival_headers if envelope.is_schedule else None, sorted(absent))
+    try:
+        db.publish(
+            topic,
+            message_id=identity.first_id,
+            replace=True,
+            idempotency_key=send_id,
+            guard=guard,
+            **_content(envelope, send_id),
+        )
+    except Conflict:
+        return False
+    return True
 
 
 def store(
@@ -97,7 +134,9 @@ def _content(envelope: Envelope, send_id: str) -> dict[str, Any]:
     if envelope.task_id is None:
         return {"payload": envelope.encode()}
     # The header makes equal messages differ, so that only a repeated send is a duplicate.
-    meta = {"task": str(envelope.headers["task"]), "send_id": send_id}
+    meta: dict[str, object] = {"task": str(envelope.headers["task"]), "send_id": send_id}
+    if envelope.is_schedule:
+        meta[SCHEDULE] = True
     return {"payload": envelope.encode(), "meta": meta, "at": envelope.due_ms, "key": envelope.key}
 
 

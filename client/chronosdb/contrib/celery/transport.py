@@ -14,7 +14,9 @@ from kombu.transport import base
 from chronosdb.client import ConnectionLost, NotLeader, Overloaded, Timeout
 from chronosdb.contrib.celery.broker import Broker, shared_broker
 from chronosdb.contrib.celery.channel import EXCHANGE_TYPES, Channel
+from chronosdb.contrib.celery.continuation import watch_sends
 from chronosdb.contrib.celery.diversion import is_offline
+from chronosdb.contrib.celery.internals import check_workers
 from chronosdb.contrib.celery.priorities import STEPS, check_steps
 from chronosdb.contrib.celery.runtime import Waker, now_s
 from chronosdb.contrib.celery.settings import join_urls, read_settings
@@ -46,6 +48,7 @@ class Transport(base.Transport):
 
     def __init__(self, client: Any, **kwargs: Any) -> None:
         super().__init__(client, **kwargs)
+        watch_sends()  # In case Celery was imported after this module.
         # Celery hides `password` but shows `hostname`, and the client itself tries each node.
         client.hostname, token = join_urls([client.hostname or "", *client.alt])
         client.password, client.alt, client.cycle = token or client.password, [], None
@@ -99,7 +102,7 @@ class Transport(base.Transport):
         try:
             for channel in list(self.channels):
                 channel.close()
-            if (notices := self.broker().notices) is not None:
+            if (notices := self.broker().notices) is not None and not is_offline():
                 notices.flush()
         finally:
             # A forked child shares the event loop's poller with its parent.
@@ -182,3 +185,8 @@ def _asks_for_patience(options: dict[str, Any]) -> bool:
         for name, default in _DEFAULT_POLICY.items()
         if name in options
     )
+
+
+# kombu imports this module when Celery makes its first connection object, before it sends or works.
+watch_sends()
+check_workers()

@@ -53,6 +53,13 @@ def publish(
     return _insert(connection, verb, topic, payload, **options)
 
 
+def publish_unrouted(
+    connection: object, topic: str, payload: str, *, replace: bool = False, **options: Any
+) -> None:
+    """Add a Celery task that the relay must route; see `celery/exchange_rows.py`."""
+    _insert(connection, "route replace" if replace else "route", topic, payload, **options)
+
+
 def cancel(connection: object, topic: str, message_id: object, *, key: object = None) -> None:
     """Cancel a pending event if the transaction commits. It may have fired by then."""
     _change(connection, "cancel", topic, message_id, key=key)

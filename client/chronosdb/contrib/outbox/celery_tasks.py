@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import islice
-from typing import Final
+from typing import Any, Final
 
-from chronosdb.client import Event, StoredEvent, Transaction
+from chronosdb.client import AuthError, Event, NotFound, StoredEvent, Transaction
 from chronosdb.client.sync import SyncClient
 from chronosdb.contrib.outbox.creation import asks_for_group, changed, without_header
 from chronosdb.contrib.task_identity import (
@@ -32,10 +35,29 @@ class CeleryTasks:
         #: those of the open transaction, and of the last committed ones.
         self._open: dict[tuple[str, str], dict[bytes | None, Event]] = {}
         self._recent: dict[tuple[str, str], dict[bytes | None, Event]] = {}
+        #: The results of this transaction's look-ups, by topic, event id and key.
+        self._stored: dict[tuple[str, str, bytes | None], StoredEvent | None] = {}
 
-    def begin(self) -> None:
-        """Start a transaction, and forget one that has failed."""
+    def begin(self, events: Iterable[tuple[str, Event]]) -> None:
+        """Start a transaction, and look up together all the ids that its tasks may need."""
         self._open = {}
+        self._stored = {}
+        wanted: defaultdict[str, set[tuple[str, bytes | None]]] = defaultdict(set)
+        for topic, event in events:
+            if not (headers := _task_headers(event)):
+                continue
+            identity = _identity(event, headers)
+            if event.message_id == identity.first_id:
+                wanted[topic].add((identity.first_id, None))
+            for band in self._bands.beside(topic) if is_schedule(headers) else ():
+                for name in (identity.first_id, identity.second_id):
+                    wanted[band].add((name, event.key))
+        for topic, some in wanted.items():
+            names = list(some)
+            found: Sequence[StoredEvent | None] = [None] * len(names)
+            with suppress(NotFound, AuthError):
+                found = self._db.get_many(topic, names)
+            self._stored.update({(topic, *one): at for one, at in zip(names, found, strict=True)})
 
     def committed(self) -> None:
         """Record that the transaction has taken effect."""
@@ -46,11 +68,9 @@ class CeleryTasks:
 
     def add(self, tx: Transaction, topic: str, event: Event) -> bool:
         """Publish an event if it is a task, and return whether it is."""
-        is_task = asks_for_group(event, "celery") and "send_id" in event.meta
-        if not (is_task and (headers := task_headers(event.payload))):
+        if not (headers := _task_headers(event)):
             return False
-        task = None if event.meta.get(REPLACES_ANY) else str(headers["task"])
-        identity = Identity(headers["id"], task, event.key)
+        identity = _identity(event, headers)
         name = str(event.message_id)
         if is_schedule(headers):
             rivals = identity.rivals(self._bands.beside(topic), self._waiting)
@@ -71,14 +91,30 @@ class CeleryTasks:
         self._open.setdefault((topic, name), {})[event.key] = Event(payload=payload, key=event.key)
         return True
 
+    def _look_up(self, topic: str, name: str, key: bytes | None = None) -> StoredEvent | None:
+        if (topic, name, key) not in self._stored:
+            self._stored[topic, name, key] = look_up(self._db, topic, name, key)
+        return self._stored[topic, name, key]
+
     def _is_taken(self, topic: str, name: str) -> bool:
         place = topic, name
-        return place in self._open or place in self._recent or bool(look_up(self._db, *place))
+        return place in self._open or place in self._recent or bool(self._look_up(*place))
 
     def _waiting(self, topic: str, name: str, key: bytes | None) -> Event | StoredEvent | None:
         place = topic, name
-        found = self._open.get(place, {}).get(key) or look_up(self._db, *place, key)
+        found = self._open.get(place, {}).get(key) or self._look_up(*place, key)
         if found is None and (recent := self._recent.get(place, {}).get(key)):
             # If another key has the id by now, the task has arrived and ended.
-            return None if key and look_up(self._db, *place) else recent
+            return None if key and self._look_up(*place) else recent
         return None if isinstance(found, StoredEvent) and found.state != "pending" else found
+
+
+def _task_headers(event: Event) -> Mapping[str, Any]:
+    """Return the Celery headers of a row's event; none if it is not from `through_outbox`."""
+    is_task = asks_for_group(event, "celery") and "send_id" in event.meta
+    return task_headers(event.payload) if is_task else {}
+
+
+def _identity(event: Event, headers: Mapping[str, Any]) -> Identity:
+    task = None if event.meta.get(REPLACES_ANY) else str(headers["task"])
+    return Identity(headers["id"], task, event.key)

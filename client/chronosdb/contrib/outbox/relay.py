@@ -12,8 +12,9 @@ import logging
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, suppress
 from functools import partial
+from importlib import import_module
 from queue import Empty, SimpleQueue
-from typing import Final
+from typing import Any, Final
 
 from chronosdb.client import (
     AuthError,
@@ -41,6 +42,8 @@ _RETRY_MAX_S: Final = 5.0
 #: How long the rows for a full topic wait before the next try, and the client's timeout for that.
 _HOLD_MS: Final = 5000
 PROBE_TIMEOUT_S: Final = 0.25
+#: The verbs of the rows that go to an exchange, and those of their copies.
+_ROUTED_VERBS: Final = {"route": "publish", "route replace": "replace"}
 
 
 class Relay:
@@ -67,6 +70,8 @@ class Relay:
         self._held_until_ms: dict[str, int] = {}
         #: The topics that rows have asked for, and that exist.
         self._created: set[str] = set()
+        #: The topics of the last batch that was sent.
+        self._topics: set[str] = set()
         self._tasks = CeleryTasks(db)
         self._now_ms = Seams().now_ms
         self._open_table = open_table
@@ -147,10 +152,13 @@ class Relay:
             if topic not in self._held_until_ms:
                 log.warning("the outbox rows for topic %r wait: %r", topic, error.message)
             self._held_until_ms[topic] = self._now_ms() + _HOLD_MS
+            for row in rows:  # Such a row may be for the full topic too.
+                if row.verb in _ROUTED_VERBS:
+                    self._held_until_ms[row.topic] = self._held_until_ms[topic]
             table.unstamp(batch)
         elif not _is_refusal(error):
             raise error
-        elif isinstance(error, NotFound) and self._created & {row.topic for row in rows}:
+        elif isinstance(error, NotFound) and self._created & self._topics:
             self._created.clear()  # Somebody may have deleted one. The batch is sent again.
         elif len(rows) > 1:
             self._limit = len(rows) // 2
@@ -176,10 +184,11 @@ class Relay:
 
     def _commit(self, db: SyncClient, batch: str, rows: Sequence[Row]) -> None:
         asked = set()
-        self._tasks.begin()
+        events = self._events(rows)
+        self._topics = {row.topic for row, _ in events}
+        self._tasks.begin([(row.topic, event) for row, event in events])
         with db.transaction(id=batch) as tx:
-            for row in rows:
-                event = row.event()
+            for row, event in events:
                 is_known = row.topic in self._created or row.topic in asked
                 if not is_known and create_topic(self._db, row.topic, event):
                     asked.add(row.topic)
@@ -187,6 +196,24 @@ class Relay:
                     _add(tx, row, without_header(event))
         self._tasks.committed()
         self._created |= asked
+
+    def _events(self, rows: Sequence[Row]) -> list[tuple[Row, Event]]:
+        """Return the rows with their events. A task for an exchange becomes a row for each queue."""
+        events = []
+        bindings: dict[Any, Any] = {}
+        for row in rows:
+            if row.verb not in _ROUTED_VERBS:
+                events.append((row, row.event()))
+                continue
+            try:
+                routed = import_module("chronosdb.contrib.celery.exchange_rows").routed
+            except ImportError:
+                raise InvalidArgument(
+                    "the relay needs the extra 'celery' to route a task that goes to an exchange"
+                ) from None
+            for topic, event in routed(self._db, row.event(), bindings).items():
+                events.append((row._replace(topic=topic, verb=_ROUTED_VERBS[row.verb]), event))
+        return events
 
     def _wait(self, seconds: float) -> bool:
         """Wait, and return whether the relay was told to stop."""

@@ -16,7 +16,8 @@ from chronosdb.client import Event, InvalidArgument, Seams
 from chronosdb.contrib.outbox.sql import Sql
 
 #: "publish", "replace", "keep", "cancel", "reschedule", or "replace" with a `max_wait`: "replace 50ms".
-#: With `until="started"`, the verb ends with UNTIL_STARTED.
+#: With `until="started"`, the verb ends with UNTIL_STARTED. A Celery task for an exchange can have
+#: "route" or "route replace".
 Verb: TypeAlias = str
 UNTIL_STARTED: Final = "/started"
 

@@ -1,0 +1,34 @@
+"""What the Celery integration uses beyond Celery's documented interface."""
+
+import re
+
+import pytest
+from billiard.pool import ApplyResult
+from celery import Celery
+
+from chronosdb.contrib.celery import internals
+from tests.tidy.repository import python_files, read
+
+SOURCES = python_files("client/chronosdb/contrib")
+
+
+def test_the_installed_celery_has_every_name():
+    assert internals.missing_names() == []
+
+
+def test_a_worker_says_which_name_its_celery_lacks(monkeypatch):
+    monkeypatch.delattr(ApplyResult, "_write_to")
+    app = Celery(broker="chronos://127.0.0.1:1", set_as_current=False)
+    with pytest.raises(SystemExit, match=r"lacks:\n  billiard.pool:ApplyResult._write_to, which"):
+        app.WorkController(pool_cls="solo")
+
+
+def test_no_integration_inspects_a_frame():
+    pattern = re.compile(r"currentframe|_getframe|inspect\.stack|extract_stack|\bf_(back|locals)\b")
+    assert [path for path in SOURCES if pattern.search(read(path))] == []
+
+
+def test_only_one_module_uses_private_names():
+    pattern = re.compile(r"""SLF001|attr\([^,]+, "_[a-z]|celery\.worker\b""")
+    users = [path for path in SOURCES if "/celery/" in path and pattern.search(read(path))]
+    assert users == ["client/chronosdb/contrib/celery/internals.py"]
