@@ -194,7 +194,7 @@ async def test_a_consumer_does_not_start_what_it_reads_after_its_lease(clock):
     async def consume(db):
         async with db.consume("t", group="g", mode="shared") as events:
             async for event in events:
-                started.append(event)  # noqa: PERF401 - the loop never ends
+                started.append(event.attempt)  # noqa: PERF401 - the loop never ends
 
     async with (
         topic_broker(clock, topic={"ack_timeout_ms": 2000}) as (node, _),
@@ -203,12 +203,10 @@ async def test_a_consumer_does_not_start_what_it_reads_after_its_lease(clock):
     ):
         process.stop()
         await db.publish("t", b"")
-        await trio.sleep(1)
-        async with db.consume("t", group="g", mode="shared") as events:
-            await (await anext(events)).ack()
+        await trio.sleep(3)
         process.go_on()
-        await trio.sleep(5)
-    assert started == []
+        await trio.sleep(0.5)
+    assert started == [2]
 
 
 async def test_a_consumer_goes_on_after_the_nodes_clock_has_stepped_back(node, db):
