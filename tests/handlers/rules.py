@@ -194,16 +194,19 @@ class Judge:
             while (time_s := time_s + _TICK_S) < call.start_s:
                 if not (self.is_free(life, time_s) and self.may_start(call, time_s)):
                     from_s = time_s
-                elif time_s - from_s > self.allowed_wait_s(from_s, time_s):
+                elif time_s - from_s > self.allowed_wait_s(call.job, from_s, time_s):
                     return from_s, time_s
         return None
 
-    def allowed_wait_s(self, from_s, time_s):
+    def allowed_wait_s(self, job, from_s, time_s):
         if _overlap(self.history.restarts, from_s - _GRACE_S, time_s):
             return 3 * _GRACE_S
         for life in self.history.lives:
             for stall in life.stalls:
-                if _overlap([stall], from_s, time_s) and self.was_fast(life, stall[0]):
+                # A worker keeps the events that it was about to start.
+                has_just_arrived = 0 <= stall[0] - self.history.stored_s[job] <= _TRANSIT_S
+                is_announced = has_just_arrived or self.was_fast(life, stall[0])
+                if is_announced and _overlap([stall], from_s, time_s):
                     return inf
         if _overlap(self.stalls, from_s, time_s):
             return 2 * self.program.ack_timeout_s

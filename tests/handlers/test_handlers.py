@@ -69,6 +69,13 @@ def test_a_call_that_blocks_its_process_keeps_only_its_own_event():
     check(program_of("shared", steps, [PLAN, PLAN]))
 
 
+def test_an_event_that_was_published_to_a_frozen_worker_must_move():
+    frozen = Life(PLAN, joined_s=0, stalls=[(1, 50)])
+    calls = [Call(A, frozen, 50, 50.2)]
+    history = History([frozen, Life(PLAN, joined_s=0)], calls, {A: 1.05})
+    assert set(Judge(program_of("shared"), history).violations()) == {"no_idle_capacity"}
+
+
 def violations(program, starts, stored_s=0.0):
     """Judge calls, each of which is a job with its start."""
     life = Life(PLAN, joined_s=0)

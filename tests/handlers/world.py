@@ -145,6 +145,7 @@ class World:
 
     async def freeze(self, number, seconds):
         self._workers[number].stall(seconds)
+        await trio.sleep(0.05)  # Later steps must not reach the tasks that still run one more step.
 
     async def kill(self, number):
         self._workers[number].kill()

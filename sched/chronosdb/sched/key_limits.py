@@ -38,6 +38,8 @@ class KeyLimiter:
         self.held: dict[bytes, None] = {}
         #: The leased events that have not started, and whether each still has its reservation.
         self.unstarted: dict[int, bool] = {}
+        #: Refuses all claims until the next delivery, because the next leader would not know of them.
+        self.is_handed_over = False
         self._on_free = on_free
         # The keys of the leased events.
         self._keys: dict[int, bytes] = {}
@@ -78,6 +80,7 @@ class KeyLimiter:
 
     def send(self, position: int, key: bytes) -> None:
         """Count a new lease, and reserve its start."""
+        self.is_handed_over = False
         self.count(position, key)
         self.forget(position, key)
         if self.limits.rate is not None:
@@ -86,7 +89,7 @@ class KeyLimiter:
 
     def may_start(self, position: int, now_ms: int) -> bool:
         """Tell whether the rate allows an unstarted event to start."""
-        return self.pacer.allows(self._keys[position], now_ms)
+        return not self.is_handed_over and self.pacer.allows(self._keys[position], now_ms)
 
     def start(self, position: int, now_ms: int) -> None:
         """Charge an unstarted event to its key's rate."""

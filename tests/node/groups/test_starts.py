@@ -52,6 +52,17 @@ async def test_a_rate_outlasts_an_orderly_restart(node, db):
     assert await count_starts(db) == 1
 
 
+async def test_no_event_starts_that_a_handover_does_not_count(node, db):
+    await limited(db, key_rate=0.01)
+    await db.publish("t", b"", key=b"a")
+    async with db.consume("t", group="g", mode="fair") as events:
+        await trio.sleep(1)
+        [event] = await events.poll(reserve=True)
+        next(one for one in node.partitions() if one.id.topic == "t").hand_over()
+        assert not await event.start()
+        assert (await anext(events)).attempt == 1
+
+
 async def test_a_rate_outlasts_a_transfer_to_another_node(nodes):
     [leader] = (await nodes.topic(partitions=1)).leaders
     async with nodes.library() as db:

@@ -247,7 +247,7 @@ class Grace:
                 if member.entry == PULLERS:
                     pulled_until_ms = max(pulled_until_ms, lease.deadline_ms)
         logged = self._group.saved.roster
-        last_starts = self._last_starts()
+        last_starts = self._hand_over_rates()
         is_needed = holders or last_starts or self._roster.entries or (logged and logged.entries)
         fits = max(len(pieces), len(runs), len(holders)) <= RECORD_ROWS
         if is_needed and fits and self._rules.is_enabled():
@@ -260,10 +260,11 @@ class Grace:
         else:
             outcome(None)
 
-    def _last_starts(self) -> list[tuple[bytes, int]]:
+    def _hand_over_rates(self) -> list[tuple[bytes, int]]:
         """Return what the next leader needs to keep the keys' rates, in at most half a record."""
         if (limiter := self._group.limiter) is None or not self._rules.keeps_rates():
             return []
+        limiter.is_handed_over = True
         most = min(_LAST_STARTS_MAX, self._host.record_bytes // (2 * LAST_START_BYTES))
         return limiter.pacer.last_starts(self._host.clock_ms(), most)
 
