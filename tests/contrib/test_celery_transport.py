@@ -13,7 +13,7 @@ from kombu.exceptions import ChannelError, OperationalError
 
 from chronosdb.client import InvalidArgument, Timeout
 from chronosdb.client.sync import connect
-from chronosdb.contrib.celery import broker, mailboxes
+from chronosdb.contrib.celery import broker, mailboxes, queues
 from chronosdb.contrib.celery.envelope import Envelope
 from chronosdb.contrib.celery.storing import store
 from tests.contrib.celery_support import close_clients, until
@@ -169,7 +169,12 @@ def test_a_cancelled_consumer_keeps_its_messages_until_its_channel_closes(connec
 
 
 @pytest.mark.parametrize(("eta", "retries"), [(None, 1), (None, 0), ("2020-01-01T00:00:00Z", 0)])
-def test_kombus_retry_after_a_lost_response_sends_once(connection, monkeypatch, eta, retries):
+@pytest.mark.parametrize("has_guards", [True, False])
+def test_kombus_retry_after_a_lost_response_sends_once(
+    connection, monkeypatch, eta, retries, has_guards
+):
+    if not has_guards:  # As with an older node.
+        monkeypatch.setattr(queues, "store_at_once", lambda *_, **__: False)
     publish, losses = broker.Broker.publish, [Timeout("lost")] * 2
 
     def lossy(*arguments, **options):
