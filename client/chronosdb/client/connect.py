@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from dataclasses import replace
 from typing import Final
 
 import anyio
@@ -20,6 +21,7 @@ from chronosdb.client.network.tls import Tls, check_tls
 from chronosdb.client.runtime.background import background_tasks
 from chronosdb.client.runtime.backoff import Backoff
 from chronosdb.client.runtime.seams import Seams, StreamFactory, open_tcp, resolve_host
+from chronosdb.client.runtime.wall_clock import WallClock
 from chronosdb.wire import messages as m
 from chronosdb.wire.arguments import check_text, check_timeout
 from chronosdb.wire.errors import Timeout
@@ -73,6 +75,10 @@ async def connect(
         None if token is None else check_text("token", token, MAX_TOKEN_CHARS),
     )
     resolve = resolve_host if stream_factory is open_tcp else None
+    # A program that supplies its own clock means it.
+    clock = WallClock(seams.now_ms) if seams.now_ms is Seams().now_ms else None
+    if clock is not None:
+        seams = replace(seams, now_ms=clock.now_ms)
     dialer = Dialer(
         KnownAddresses(parse_addresses(addresses)),
         hello,
@@ -80,6 +86,7 @@ async def connect(
         seams,
         resolve,
         check_tls(tls),
+        clock,
     )
     connection = await _first_connection(dialer, retry)
     async with background_tasks() as tasks:

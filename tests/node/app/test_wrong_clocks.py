@@ -315,3 +315,58 @@ async def test_a_node_outlives_a_lack_of_resources_for_its_clock_file(clock, cap
         await trio.sleep(2)
         assert "cannot save the time" in caplog.text
         assert node.serves
+
+
+HOLD = {"clock_step_hold_ms": 300_000}
+
+
+def pause(nodes, *paused, is_corrected=True):
+    """Let 20 s pass, which the machines of some nodes miss. Their system clocks may be set right."""
+    for node in nodes.running:
+        if node not in paused:
+            clock = node.mode._env.clock
+            clock._steady_ns = lambda before=clock._steady_ns: before() + 20 * 10**9
+        if node not in paused or is_corrected:
+            node.wall.offset_ms += 20_000
+
+
+async def delay_at(node, other):
+    """Publish over HTTP with a delay of 15 s, and return the delay by another node's clock."""
+    began_ms = other.mode._env.clock.now_ms()
+    answer = await Api(node).post("/topics/t/events", payload="", after="15s")
+    return answer["schedule_ts"] - began_ms
+
+
+@pytest.mark.parametrize("is_corrected", [True, False])
+async def test_a_delay_is_the_same_from_a_node_that_was_paused(clock, is_corrected):
+    async with cluster(clock, **HOLD) as nodes:
+        [leader] = (await nodes.topic("t", 1)).leaders
+        paused = next(node for node in nodes.running if node.name != leader)
+        pause(nodes, paused, is_corrected=is_corrected)
+        if not is_corrected:
+            await trio.sleep(1)
+        assert 14_900 < await delay_at(paused, nodes[leader]) < 16_000
+
+
+async def test_a_hold_ends_when_a_majority_has_the_new_time(clock):
+    async with cluster(clock, **HOLD) as nodes:
+        pause(nodes, nodes["n1"])
+        await trio.sleep(2)
+        assert nodes["n1"].mode._env.clock.now_ms() == nodes["n2"].mode._env.clock.now_ms()
+
+
+async def test_a_hold_outlasts_a_step_that_all_nodes_make(clock):
+    async with cluster(clock, **HOLD) as nodes, nodes.library() as db:
+        await nodes.topic("t", 1)
+        await publish(db, "later", at=START_MS + HOUR_MS)
+        async with wrong(DAY_MS, *nodes.running):
+            await trio.sleep(10)
+            assert await db.count_pending("t") == 1
+
+
+async def test_a_node_whose_time_differs_from_the_majoritys_does_not_lead(clock):
+    async with cluster(clock, **HOLD) as nodes:
+        [leader] = (await nodes.topic("t", 1)).leaders
+        pause(nodes, *(node for node in nodes.running if node.name != leader))
+        await trio.sleep(10)
+        assert (await nodes.wait_for_leaders()).leaders != (leader,)

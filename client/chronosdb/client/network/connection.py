@@ -21,6 +21,7 @@ from chronosdb.client.network.loan import Loan
 from chronosdb.client.network.outbox import Outbox
 from chronosdb.client.runtime.errors import client_closed, stream_errors, to_error, to_failed
 from chronosdb.client.runtime.seams import discard_unsent_on_close
+from chronosdb.client.runtime.wall_clock import WallClock
 from chronosdb.wire import Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import (
@@ -72,7 +73,12 @@ class Connection:
     """An established connection to a node. It sends and receives only while `run` is running."""
 
     def __init__(
-        self, stream: ByteStream, session: Session, welcome: m.Welcome, now_ms: Callable[[], int]
+        self,
+        stream: ByteStream,
+        session: Session,
+        welcome: m.Welcome,
+        now_ms: Callable[[], int],
+        clock: WallClock | None = None,
     ) -> None:
         self.welcome = welcome
         #: The address that was dialled; None in tests.
@@ -84,6 +90,8 @@ class Connection:
         self._stream = stream
         self._session = session
         self._now_ms = now_ms
+        #: Gets the node's time from each keep-alive ping.
+        self._clock = clock
         self._outbox = Outbox()
         self._sinks: dict[int, Sink] = {}
         #: For each key of `_sinks`, a function that queues the requests to leave its group.
@@ -107,6 +115,8 @@ class Connection:
         self._next_loan_s = self.opened_s
         #: The latest keep-alive ping.
         self._probe: ResponseFuture | None = None
+        #: The client's clock when that was sent.
+        self._probed_ms = 0
         standalone = not welcome.address
         self._quiet_s = QUIET_S if standalone else CLUSTER_QUIET_S
         self._dead_s = DEAD_S if standalone else CLUSTER_DEAD_S
@@ -368,9 +378,10 @@ class Connection:
         while True:
             requested_s = anyio.current_time()
             quiet_s = min(self._received_s, self._sent_s) + self._quiet_s
-            if requested_s < quiet_s:
+            if requested_s < quiet_s and not (self._clock and self._clock.wants_reading):
                 await anyio.sleep_until(quiet_s)
                 continue
+            self._probed_ms = self._clock.own_ms() if self._clock else 0
             self._probe = self.send_request(m.Ping)
             for _ in range(WAITS):
                 await anyio.sleep((self._dead_s - self._quiet_s) / WAITS)
@@ -411,4 +422,6 @@ class Connection:
         reply = self._pending.pop(request, None)
         if reply is None:
             raise ProtocolError(f"the node responded to unknown request {request}")
+        if reply is self._probe and self._clock and isinstance(response, m.Pong):
+            self._clock.compare(response.server_ms, self._probed_ms, self.welcome.max_clock_skew_ms)
         reply.resolve(response)

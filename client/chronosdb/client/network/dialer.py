@@ -16,6 +16,7 @@ from chronosdb.client.network.known_addresses import KnownAddresses
 from chronosdb.client.network.tls import start_tls
 from chronosdb.client.runtime.errors import stream_errors, to_error
 from chronosdb.client.runtime.seams import Resolver, Seams, StreamFactory
+from chronosdb.client.runtime.wall_clock import WallClock
 from chronosdb.wire import Role, Session
 from chronosdb.wire import messages as m
 from chronosdb.wire.errors import ChronosError, ConnectionLost, ProtocolError, TlsError
@@ -40,6 +41,8 @@ class Dialer:
     #: If None, host names are passed to `open_stream` unresolved.
     resolve: Resolver | None = None
     tls: ssl.SSLContext | None = None
+    #: Gets the nodes' times. None if the client's clock is never corrected.
+    clock: WallClock | None = None
 
     async def dial(self, within_s: float = math.inf) -> Connection:
         """Connect to the first known address that completes the handshake.
@@ -118,9 +121,12 @@ class Dialer:
         try:
             if self.tls is not None:
                 stream = await start_tls(stream, self.tls, address)
+            asked_ms = self.clock.own_ms() if self.clock else 0
             await stream.send(session.send(self.hello))
             welcome = _accepted(await _first_message(stream, session))
-            return Connection(stream, session, welcome, self.seams.now_ms)
+            if self.clock is not None:
+                self.clock.compare(welcome.server_ms, asked_ms, welcome.max_clock_skew_ms)
+            return Connection(stream, session, welcome, self.seams.now_ms, self.clock)
         except BaseException:
             await anyio.aclose_forcefully(stream)
             raise

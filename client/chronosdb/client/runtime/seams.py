@@ -42,6 +42,11 @@ def _system_now_ms() -> int:
     return time.time_ns() // 1_000_000
 
 
+def monotonic_ms() -> int:
+    """Read the monotonic clock. Unlike the event loop's, any thread may read it."""
+    return time.monotonic_ns() // 1_000_000
+
+
 def _this_process() -> tuple[str, int]:
     return socket.gethostname(), os.getpid()
 

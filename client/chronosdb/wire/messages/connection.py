@@ -41,6 +41,8 @@ class Welcome(Message, frozen=True, array_like=True, tag=2):
     feature_level: int = 0
     #: Tells the cluster from an earlier or later one of its name; 0 below feature level 4.
     instance: int = 0
+    #: A client whose clock differs by more should count relative times from the node's; 0: unknown.
+    max_clock_skew_ms: int = 0
 
 
 class Pong(Answer, frozen=True, array_like=True, tag=4):

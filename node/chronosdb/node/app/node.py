@@ -482,11 +482,12 @@ class Node:
                 PROTOCOL_VERSION,
                 identity.cluster_id,
                 identity.node_id,
-                self._env.clock.now_ms(),
+                self._env.clock.cluster_ms(),
                 MAX_FRAME_BYTES,
                 address,
                 self._env.supported_level,
                 self.mode.metadata.view.instance if self.mode else 0,
+                config.max_clock_skew_ms,
             )
 
         def connect(stream: Stream) -> Connection:

@@ -217,7 +217,8 @@ class Controller:
         probe = self._disks.wants_probes(now_s)
         is_slow = probe and node in self._disks.slow(now_s)
         applied_index = self._metadata.applied_index
-        return HeartbeatResponse(lease_ms, wall_ms, why, applied_index, probe, is_slow)
+        node_ms = self._env.clock.known_ms()
+        return HeartbeatResponse(lease_ms, wall_ms, why, applied_index, probe, is_slow, node_ms)
 
     def _disk_changed(self, node: str, disk_ms: int | None, now_s: float) -> None:
         is_slow = node in self._disks.slow(now_s)

@@ -217,8 +217,17 @@ class HeartbeatSender:
         # The peer read its clock at the midpoint, give or take half the round trip.
         middle_ms = sent_ms + round_trip_ms // 2
         self._requested_s.pop(node, None)
-        self._readings[node] = ClockReading(response.wall_ms - middle_ms, round_trip_ms // 2 + 1)
-        self._env.clock.hear(node, response.wall_ms, round_trip_ms, self._metadata.view.voters)
+        clock = self._env.clock
+        voters = self._metadata.view.voters
+        clock.hear(node, response.wall_ms, round_trip_ms, voters, response.node_ms)
+        ahead_ms = response.wall_ms - middle_ms
+        own_ms = clock.known_ms()
+        if response.node_ms is not None and own_ms is not None and node != self._me:
+            # A node that holds back its time must not lead either, although its clock is right.
+            node_ahead_ms = response.node_ms - (own_ms - round_trip_ms // 2)
+            if abs(ahead_ms) <= self._options.max_clock_skew_ms < abs(node_ahead_ms):
+                ahead_ms = node_ahead_ms
+        self._readings[node] = ClockReading(ahead_ms, round_trip_ms // 2 + 1)
         self._take(node, response, sent_s)
 
     def _heartbeat(self, node: str) -> Heartbeat:

@@ -56,3 +56,5 @@ class HeartbeatResponse(Struct, frozen=True, array_like=True):
     probe: bool = False
     #: The sender's disk is far slower than its peers'.
     is_slow: bool = False
+    #: The responder's node time, which differs from `wall_ms` while it ignores a step.
+    node_ms: _Signed | None = None

@@ -21,6 +21,7 @@ from chronosdb.node.runtime.ticks import next_tick_s, wait_until
 from chronosdb.node.runtime.timekeeper import SavedTime, Timekeeper, TimeOptions, Vote
 
 _CHECK_EVERY_S: Final = 0.5
+_VOTES_POLL_S: Final = 0.02
 _STEP_NS: Final = 5_000_000
 #: Longer waits get no timer: `watch` wakes them this long before they end. Spans two check
 #: intervals.
@@ -90,6 +91,29 @@ class Clock:
         start_ns, stop_ns = self._unchecked
         return (wall_ns if start_ns <= wall_ns < stop_ns else self._checked_ns()) // 1_000_000
 
+    def known_ms(self) -> int | None:
+        """Return the node's time, or None while it may not be acted on."""
+        now_ms = self.now_ms()
+        return now_ms if self.is_known else None
+
+    def cluster_ms(self) -> int:
+        """Return the time from which a client's relative times count.
+
+        It is the node's time, unless a majority agrees on another: their leaders fire the events.
+        """
+        now_ms = self.now_ms()
+        if self.keeper is None or not self.keeper.options.in_cluster:
+            return now_ms
+        with self._lock:
+            return now_ms + self.keeper.error_ms
+
+    async def wait_for_votes(self) -> None:
+        """Wait briefly if the system clock has just stepped, so that `cluster_ms` is right."""
+        self.now_ms()  # Brings the keeper up to date.
+        while self.keeper is not None and self.keeper.awaits_votes:
+            await trio.sleep(_VOTES_POLL_S)
+            self._checked_ns()
+
     def system_ms(self) -> int:
         """Return what the system clock says, which is only for comparing clocks."""
         return self._wall_ns() // 1_000_000
@@ -116,15 +140,23 @@ class Clock:
         """Tell whether a stored time in the future is wrong; see `Timekeeper.refutes`."""
         return self.keeper is not None and self.keeper.refutes(stamp_ms, created_ms)
 
-    def hear(self, voter: str, system_ms: int, round_trip_ms: int, voters: Collection[str]) -> None:
-        """Take the system clock of a voter, from a response that has just arrived."""
-        if self.keeper is None or self.keeper.follows_system:
+    def hear(
+        self,
+        voter: str,
+        system_ms: int,
+        round_trip_ms: int,
+        voters: Collection[str],
+        node_ms: int | None = None,
+    ) -> None:
+        """Take a voter's system clock and node time, from a response that has just arrived."""
+        if self.keeper is None:
             return
         steady_ms = self._read_both()[0] // 1_000_000
         asked_ms = steady_ms - round_trip_ms
         vote = Vote(system_ms - steady_ms, system_ms - asked_ms)
+        node_time = None if node_ms is None else Vote(node_ms - steady_ms, node_ms - asked_ms)
         with self._lock:
-            self.keeper.vote(voter, vote, asked_ms, voters)
+            self.keeper.vote(voter, vote, asked_ms, voters, node_time)
         self._checked_ns()
 
     def monotonic_ms(self) -> int:

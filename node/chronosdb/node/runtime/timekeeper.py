@@ -5,6 +5,7 @@ from it, and a *step* is a change of the system clock's offset by more than `max
 
 The *node's time* fires events. It is the system clock, except that after a step it continues from
 the previous time until the hold is over and, in a cluster, the voters' clocks confirm the new one.
+The hold ends early if a majority's node time has the new value, as it does after this machine's pause.
 
 *Trusted time* decides what is deleted. It is the node's time without the moves forward that have not
 yet stood for `trust_after_ms` of uptime. Downtime is such a move: a wrong clock at boot looks the same.
@@ -22,6 +23,8 @@ from msgspec import Meta
 CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
 #: How long a starting node waits for a further voter to decide between clocks that disagree.
 _TIE_MS: Final = 3000
+#: How long after a step a relative time waits for the voters' clocks.
+_VOTES_MS: Final = 1000
 #: Further moves are merged into the last.
 _MOVES_MAX: Final = 32
 
@@ -58,7 +61,7 @@ class SavedTime(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """The bounds of the offset of a voter's system clock."""
+    """The bounds of the offset of a voter's system clock, or of its node's time."""
 
     low_ms: int
     high_ms: int
@@ -85,6 +88,8 @@ class Timekeeper:
         self._stepped_ms = steady_ms
         #: Invariant: all were requested after the last step.
         self._votes: dict[str, Vote] = {}
+        #: The same for the voters' node times, which nodes before 0.6.0 do not report.
+        self._time_votes: dict[str, Vote] = {}
         self._majority = 1
         self._tied_ms: int | None = None
         #: Oldest first. Invariant: all have the same direction.
@@ -122,6 +127,21 @@ class Timekeeper:
         return self._steady_ms - self._stepped_ms
 
     @property
+    def awaits_votes(self) -> bool:
+        """Whether the system clock has just stepped, and not every voter has been heard since."""
+        is_recent = self.steps > 0 and self.since_step_ms < _VOTES_MS
+        is_undecided = self.options.in_cluster and not self.follows_system
+        return is_recent and is_undecided and len(self._votes) < 2 * self._majority - 1
+
+    @property
+    def error_ms(self) -> int:
+        """How far a majority's node time is ahead of this node's; 0 if they agree, or if unknown."""
+        reached_ms = self._reached_ms(self._time_votes)
+        if reached_ms is None or self._is_agreed(self.offset_ms, self._time_votes):
+            return 0
+        return reached_ms - self.offset_ms if self._is_agreed(reached_ms, self._time_votes) else 0
+
+    @property
     def _behind_ms(self) -> int:
         return max(0, -sum(move.by_ms for move in self._moves))
 
@@ -144,15 +164,27 @@ class Timekeeper:
             self._stepped_ms = steady_ms
             self.follows_system = False
             self._votes.clear()
+            self._time_votes.clear()
         if self.follows_system:
             self.offset_ms = offset_ms
         else:
             self._decide()
 
-    def vote(self, voter: str, vote: Vote, asked_ms: int, voters: Collection[str]) -> None:
-        """Take a reading of a voter's system clock, which was requested at a steady time."""
+    def vote(
+        self,
+        voter: str,
+        vote: Vote,
+        asked_ms: int,
+        voters: Collection[str],
+        node_time: Vote | None = None,
+    ) -> None:
+        """Take a reading of a voter's clocks, which was requested at a steady time."""
         if asked_ms >= self._stepped_ms:
             self._votes[voter] = vote
+            self._time_votes.pop(voter, None)
+            if node_time is not None:
+                self._time_votes[voter] = node_time
+        self._time_votes = {name: one for name, one in self._time_votes.items() if name in voters}
         self._votes = {name: one for name, one in self._votes.items() if name in voters}
         self._majority = len(voters) // 2 + 1
 
@@ -175,9 +207,9 @@ class Timekeeper:
         if self._may_follow():
             self._move_to(self.system_offset_ms)
             self.follows_system = self._is_confirmed = True
-        elif not self._is_confirmed and (reached_ms := self._reached_ms()) is not None:
+        elif not self._is_confirmed and (reached_ms := self._reached_ms(self._votes)) is not None:
             # With no time to continue from, take the voters'. The lower bound fires nothing early.
-            self._is_confirmed = self._is_agreed(reached_ms)
+            self._is_confirmed = self._is_agreed(reached_ms, self._votes)
             if self._tied_ms is None:
                 self._tied_ms = self._steady_ms
             is_overdue = self._steady_ms - self._tied_ms >= _TIE_MS
@@ -191,19 +223,19 @@ class Timekeeper:
         # A step that ends nearer to the time from which the node has moved back is a correction.
         is_ahead = ahead_ms > 2 * self._behind_ms
         if self._is_confirmed and is_ahead and self.since_step_ms < self.options.hold_ms:
-            return False
-        return not self.options.in_cluster or self._is_agreed(self.system_offset_ms)
+            return self._is_agreed(self.system_offset_ms, self._time_votes)
+        return not self.options.in_cluster or self._is_agreed(self.system_offset_ms, self._votes)
 
-    def _reached_ms(self) -> int | None:
+    def _reached_ms(self, votes: dict[str, Vote]) -> int | None:
         """Return the highest offset that a majority has reached: the median, if all have voted."""
-        lows = sorted(vote.low_ms for vote in self._votes.values())
+        lows = sorted(vote.low_ms for vote in votes.values())
         return lows[-self._majority] if len(lows) >= self._majority else None
 
-    def _is_agreed(self, offset_ms: int) -> bool:
+    def _is_agreed(self, offset_ms: int, votes: dict[str, Vote]) -> bool:
         """Tell whether an offset is neither ahead of a majority's clocks, nor behind a majority's."""
         skew_ms = self.options.max_skew_ms
-        not_ahead = sum(offset_ms <= vote.high_ms + skew_ms for vote in self._votes.values())
-        not_behind = sum(offset_ms >= vote.low_ms - skew_ms for vote in self._votes.values())
+        not_ahead = sum(offset_ms <= vote.high_ms + skew_ms for vote in votes.values())
+        not_behind = sum(offset_ms >= vote.low_ms - skew_ms for vote in votes.values())
         return min(not_ahead, not_behind) >= self._majority
 
     def _move_to(self, offset_ms: int) -> None:

@@ -30,7 +30,7 @@ class Call:
     ) -> None:
         self.session = session
         self.login_required = login_required
-        self.now_ms = env.clock.now_ms
+        self.now_ms = env.clock.cluster_ms
         self.random = env.random
         #: The header `chronos-warning` of a successful response, unless it is empty.
         self.warning = ""

@@ -94,6 +94,7 @@ class Requests:
     ) -> Any:
         if endpoint.bulk:
             await wait_for_turn(request.scope, self._service.output)
+        await self._env.clock.wait_for_votes()
         return await endpoint.handler(call, **arguments)
 
     async def _login(self, endpoint: Endpoint, request: Request, sink: Sink) -> Session:

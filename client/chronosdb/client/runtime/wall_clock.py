@@ -1,0 +1,77 @@
+"""The time from which a client counts relative times: its own, unless the node's differs."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from chronosdb.client.runtime.seams import monotonic_ms
+
+#: It has no NullHandler, so that the warning reaches stderr even if logging is not configured.
+_log: Final = logging.getLogger("chronosdb.clock")
+
+#: A correction is measured again this often, because the node's clock may have been the wrong one.
+_REFRESH_MS: Final = 10_000
+
+
+class _Reading(NamedTuple):
+    """A comparison with a node's clock."""
+
+    #: What to add to the client's clock; 0 if the clocks agree.
+    correction_ms: int
+    skew_ms: int
+    #: The client's wall clock and monotonic clock at that moment.
+    own_ms: int
+    steady_ms: int
+
+
+class WallClock:
+    """The client's clock, corrected by the latest reading of a node's. Any thread may read it."""
+
+    def __init__(
+        self, own_ms: Callable[[], int], steady_ms: Callable[[], int] = monotonic_ms
+    ) -> None:
+        self.own_ms = own_ms
+        self._steady_ms = steady_ms
+        self._reading: _Reading | None = None
+        self._has_warned = False
+
+    def now_ms(self) -> int:
+        """Return the time in epoch ms."""
+        reading = self._reading
+        if reading is None or not reading.correction_ms or self._has_stepped(reading):
+            return self.own_ms()
+        return self.own_ms() + reading.correction_ms
+
+    @property
+    def wants_reading(self) -> bool:
+        """Whether the node should be asked for its time again."""
+        reading = self._reading
+        if reading is None:
+            return False
+        is_old = self._steady_ms() - reading.steady_ms >= _REFRESH_MS
+        return self._has_stepped(reading) or (is_old and reading.correction_ms != 0)
+
+    def compare(self, node_ms: int, asked_ms: int, skew_ms: int) -> None:
+        """Take a node's time, which has just arrived. It was requested when `own_ms` was `asked_ms`."""
+        own_ms = self.own_ms()
+        if not skew_ms or not 0 <= own_ms - asked_ms <= skew_ms:
+            return  # The node is too old to say, or the response was too slow to tell.
+        differs = not asked_ms - skew_ms <= node_ms <= own_ms + skew_ms
+        # Of the possible corrections, the largest makes no event early.
+        correction_ms = node_ms - asked_ms if differs else 0
+        self._reading = _Reading(correction_ms, skew_ms, own_ms, self._steady_ms())
+        if differs and not self._has_warned:
+            self._has_warned = True
+            _log.warning(
+                "this machine's clock is %.1f s %s the ChronosDB node's, so relative times count"
+                " from the node's; synchronize both, for example with NTP",
+                abs(correction_ms) / 1000,
+                "behind" if correction_ms > 0 else "ahead of",
+            )
+
+    def _has_stepped(self, reading: _Reading) -> bool:
+        """Tell whether the client's clock was set since a reading, which then no longer applies."""
+        passed_ms = self._steady_ms() - reading.steady_ms
+        return abs(self.own_ms() - reading.own_ms - passed_ms) > reading.skew_ms
