@@ -123,6 +123,11 @@ export class Api {
     }
   }
 
+  /** Send further requests to the next node. */
+  moveOn(): void {
+    this.#current = (this.#current + 1) % this.nodes;
+  }
+
   checkOpen(): void {
     if (this.#isClosed) throw new ChronosError("closed", "the client is closed; connect again");
   }

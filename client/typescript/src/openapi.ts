@@ -770,6 +770,8 @@ export interface components {
         Deliveries: {
             /** @description The events. */
             events: components["schemas"]["Delivery"][];
+            /** @description The partitions that this node could not ask. Another node may serve them. */
+            unreachable?: number[];
         };
         /**
          * Delivery

@@ -334,6 +334,19 @@ async def test_earlier_troubles_do_not_delay_the_reconnect_after_a_reset(
             await job.nack(3600)
 
 
+@pytest.mark.parametrize(("verdict", "state"), [("nack", "retrying"), ("dead_letter", "dead")])
+async def test_a_nack_that_is_given_up_during_an_outage_still_counts(clock, verdict, state):
+    async with standalone(clock, "a") as (node, db), join(db) as events:
+        job = await start(events)
+        await node.crash()
+        with pytest.raises(ChronosError):
+            await (job.nack(3600) if verdict == "nack" else job.dead_letter("bad"))
+        await trio.sleep(100)
+        await node.start()
+        assert await received(events, 20) == []
+        assert (await db.story("t", "a")).of("g").state == state
+
+
 @pytest.mark.parametrize("patience_s", [1, 60])
 async def test_an_ack_that_is_given_up_during_an_outage_still_counts(clock, patience_s):
     async with standalone(clock, "a") as (node, db), join(db) as events:

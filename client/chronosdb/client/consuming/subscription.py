@@ -6,7 +6,7 @@ import logging
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from functools import partial
 from typing import Final, Self, TypeVar
 
@@ -36,6 +36,7 @@ T = TypeVar("T")
 
 #: Each nack is a request. This limit leaves capacity for other requests on the connection.
 _NACKS_IN_FLIGHT: Final = 4096
+_NACK_PAUSE_S: Final = 0.2
 #: An application that never awaits is paused this often, for this long, so that its acks are sent.
 _PAUSE_EVERY_S: Final = 0.05
 _PAUSE_S: Final = 0.001
@@ -310,10 +311,33 @@ class Subscription:
         with self._membership.resumer.nacking(slices):
             for group in _nack_groups(slices):
                 try:
-                    lost += await self._with_leases(group, partial(self._nack_once, group, verdict))
+                    attempt = partial(self._nack_once, group, verdict)
+                    continuation = partial(self._continue_nack, group, verdict)
+                    lost += await self._with_leases(group, attempt, on_timeout=continuation)
                 except LeaseLost as error:
                     lost.append(error)
         return lost
+
+    def _continue_nack(self, slices: Sequence[Slice], verdict: Verdict) -> None:
+        """Retry a nack in the background until a node answers, because it carries a verdict (I31)."""
+        leases = ExitStack()
+        leases.enter_context(self._membership.resumer.nacking(slices))
+
+        async def retry() -> None:
+            with leases:
+                while True:
+                    try:
+                        await self._membership.retry(partial(self._nack_once, slices, verdict))
+                    except ChronosError as error:
+                        if not error.retryable:
+                            logger.warning("a nack failed after an outage: %r", error.message)
+                            return
+                    else:
+                        return
+                    await anyio.sleep(_NACK_PAUSE_S)
+
+        if not self._inbox.ended:
+            self._tasks.start_soon(retry)
 
     def nack_soon(self, slices: Sequence[Slice], reason: str) -> None:
         """Nack deliveries without waiting for the response."""
@@ -384,11 +408,13 @@ class Subscription:
             return []
         return [one for one in part.events() if one.was_left_behind(holder)]
 
-    async def _with_leases(self, slices: Sequence[Slice], attempt: Callable[[], Awaitable[T]]) -> T:
+    async def _with_leases(self, slices: Sequence[Slice], attempt: Callable[[], Awaitable[T]], on_timeout: Callable[[], None] = lambda: None) -> T:
         """Retry a nack or an extension. Raise LeaseLost if no node takes over its leases in time."""
         try:
             return await self._membership.retry(attempt)
         except ChronosError as error:
+            if error.retryable:
+                on_timeout()
             is_gone = not all(part.chunk.attachment.is_live for part in slices)
             if error.retryable and (is_gone or isinstance(error, NotLeader)):
                 raise _leader_changed(error) from None

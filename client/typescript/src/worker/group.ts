@@ -6,6 +6,7 @@ import { ATTEMPT_MS, type Api, type Body, type Schemas } from "../api.js";
 import { ChronosError } from "../errors.js";
 import { objectName } from "../values.js";
 import type { Nack } from "./failures.js";
+import type { Report } from "./options.js";
 import { PullWait, SHORT_WAIT_MS } from "./waiting.js";
 
 export interface GroupName {
@@ -28,13 +29,17 @@ export class Group {
   readonly #path: GroupName;
   readonly #name: Schemas["WorkerName"];
   readonly #wait: PullWait;
+  readonly #report: Report;
   readonly #pulls = new AbortController();
   readonly #requests = new AbortController();
   /** The number of the latest pull, and of the latest one whose response has arrived. */
   #serial = 0;
   #received = 0;
+  /** The consecutive pulls that left out some partitions. */
+  #partialPulls = 0;
 
-  constructor(api: Api, { topic, group }: GroupName, pullWaitMs: number | undefined) {
+  constructor(api: Api, { topic, group }: GroupName, pullWaitMs: number | undefined, report: Report) {
+    this.#report = report;
     this.#api = api;
     this.#wait = new PullWait(pullWaitMs);
     this.#path = { topic: objectName("topic", topic), group: objectName("group", group) };
@@ -72,14 +77,25 @@ export class Group {
     const timeoutMs = waitMs + (numbers ? OVERTIME_MS : ATTEMPT_MS);
     const sentAt = performance.now();
     try {
-      const { events } = await this.#api.once(route, request, timeoutMs);
+      const { events, unreachable } = await this.#api.once(route, request, timeoutMs);
       if (numbers) this.#received = numbers.serial;
       this.#wait.answered();
+      this.#noteUnreachable(unreachable);
       return events;
     } catch (error) {
       this.#wait.failed(error, performance.now() - sentAt);
       throw error;
     }
+  }
+
+  /** Try the next node if this one cannot ask some partitions. Report it once if none can. */
+  #noteUnreachable(partitions: number[] | undefined): void {
+    this.#partialPulls = partitions ? this.#partialPulls + 1 : 0;
+    if (!partitions) return;
+    this.#api.moveOn();
+    if (this.#partialPulls !== this.nodes + 1) return;
+    const message = `no node serves the partitions ${partitions.join(", ")}; the worker keeps trying`;
+    this.#report(new ChronosError("overloaded", message, { retryable: true }));
   }
 
   /** End the open pull, and have the nodes take back what it has leased. */

@@ -1,5 +1,5 @@
 // The events that a worker holds, and the renewal of their leases.
-import type { Schemas } from "../api.js";
+import { ATTEMPT_MS, type Schemas } from "../api.js";
 import { decodeContent } from "../content.js";
 import { ChronosError, isRetryable } from "../errors.js";
 import { withId, type Delivery } from "../events.js";
@@ -14,6 +14,8 @@ export interface Lease {
   receipt: string;
   renewAt: number;
   endsAt: number;
+  /** Until then, its call goes on although the lease has run out, because no node was serving. */
+  excusedUntil?: number;
 }
 
 export const ALONE = 2;
@@ -97,7 +99,8 @@ export class Leases {
     const due = new Map<number, Lease[]>();
     for (const lease of this.#held.values()) {
       const { partition } = lease.event;
-      if (this.check(lease) && performance.now() >= lease.renewAt) {
+      const isExcused = performance.now() < (lease.excusedUntil ?? 0);
+      if ((isExcused || this.check(lease)) && performance.now() >= lease.renewAt) {
         if (!due.has(partition)) due.set(partition, []);
         due.get(partition)?.push(lease);
       }
@@ -121,7 +124,12 @@ export class Leases {
     } catch (error) {
       if (isRetryable(error)) {
         const retryAt = sentAt + Math.min(ms / 20, TICK_MS_MAX);
-        for (const lease of leases) lease.renewAt = Math.min(lease.renewAt, retryAt);
+        // While the nodes refuse connections or report no leader, no other worker gets the event.
+        const isOutage = error.details.sent === false || error.status !== undefined;
+        for (const lease of leases) {
+          lease.renewAt = Math.min(lease.renewAt, retryAt);
+          if (isOutage) lease.excusedUntil = performance.now() + Math.max(ms, ATTEMPT_MS);
+        }
         return;
       }
       lost = new Set(lostReceipts(error) ?? sent.keys());

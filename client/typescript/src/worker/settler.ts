@@ -53,8 +53,8 @@ export class Settler {
       try {
         await this.#group.settle(receipts, verdict);
       } catch (error) {
-        // An ack counts however late it is, so it waits for the nodes until the worker stops.
-        if (verdict === "ack" && isRetryable(error) && error.code === "connection_lost") {
+        // A verdict waits for the nodes until the worker stops. Only they know if it is too late.
+        if (isRetryable(error)) {
           queue.unshift(...leases);
           continue;
         }

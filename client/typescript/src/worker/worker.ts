@@ -57,7 +57,7 @@ export class Worker {
     onStop: () => void,
   ) {
     this.#options = checkOptions(`${name.topic}/${name.group}`, handler, options);
-    this.#group = new Group(api, name, this.#options.pullWaitMs);
+    this.#group = new Group(api, name, this.#options.pullWaitMs, this.#options.report);
     const { report, timeoutMs } = this.#options;
     const onProgress = () => this.#changed();
     const settle = (lease: Lease, verdict: Verdict) => this.#settle(lease, verdict);

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 
 from chronosdb.node.api.auth.accounts import Accounts
@@ -75,6 +76,8 @@ class Backend:
     schedule_owners: ScheduleOwners
     routes: RouteFinder
     webhooks: WebhookAdmin
+    #: Whether the node has lost touch with its cluster's majority.
+    is_cut_off: Callable[[], bool]
     #: The memory for output that clients have not read yet.
     output: Budget
     #: The memory for requests that are arriving or await a response.

@@ -262,6 +262,9 @@ class ClusterMode:
                 explain_s += _EXPLAIN_S
                 logger.warning("waiting for the clocks of a majority: %s", self._waiting_reason())
 
+    def is_cut_off(self) -> bool:
+        return self.heartbeats.is_cut_off
+
     def may_lead(self) -> bool:
         return self.heartbeats.held
 

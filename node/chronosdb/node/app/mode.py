@@ -65,6 +65,10 @@ class NodeMode(Protocol):
         """Make the node eligible for leadership. Call once all its replicas are open."""
         ...
 
+    def is_cut_off(self) -> bool:
+        """Return whether this node has lost touch with the majority, whose clients it would mislead."""
+        ...
+
     def may_lead(self) -> bool:
         """Return whether this node may currently lead partitions.
 

@@ -450,7 +450,7 @@ class Node:
             restorer=Restorer(broker, metadata, locator),
             eraser=Eraser(broker, fanout, withdrawer),
             puller=Puller(broker, metadata, fanout, env.random, self._output),
-            pull_server=PullServer(broker, consumers, fanout),
+            pull_server=PullServer(broker, consumers, fanout, mode.may_lead),
             schedules=schedules,
             stats=Stats(env, broker, details, server.traffic, load.busy),
             timelines=Timelines(broker, metadata, fanout, env.clock.now_ms),
@@ -461,6 +461,7 @@ class Node:
             schedule_owners=ScheduleOwners(metadata, schedules, accounts),
             routes=RouteFinder(identity.cluster_id, metadata, fanout, self._kafka.address),
             webhooks=webhooks,
+            is_cut_off=mode.is_cut_off,
             output=self._output,
             input=self._input,
         )

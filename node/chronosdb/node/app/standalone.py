@@ -86,6 +86,9 @@ class StandaloneMode:
     async def start_heartbeats(self) -> None:
         """Do nothing: a standalone node has no controller."""
 
+    def is_cut_off(self) -> bool:
+        return False
+
     def may_lead(self) -> bool:
         return True
 

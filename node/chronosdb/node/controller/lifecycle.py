@@ -31,6 +31,8 @@ logger = logging.getLogger(__name__)
 
 #: Heartbeats in flight per receiver, so that they do not pile up on a slow node.
 _UNANSWERED_MAX: Final = 2
+#: Longer than a controller's election.
+_CUT_OFF_S: Final = 5.0
 #: The heartbeat interval while the node has no lease.
 _EAGER_S: Final = 0.05
 #: A denial is logged once, although the measured skew in it changes with each heartbeat.
@@ -100,6 +102,8 @@ class HeartbeatSender:
         self._wake = Signal()
         self._granted = Signal()
         self._why = ""
+        #: When the controller last answered, or else the first heartbeat left; on the monotonic clock.
+        self._heard_s = float("inf")
         #: Whether the controller finds this node's disk far slower than its peers'.
         self.has_slow_disk = False
         #: Called when a voter asks for measurements of this node's disk.
@@ -111,6 +115,11 @@ class HeartbeatSender:
         return (
             self._env.clock.now_s() < self._until_s and self._since <= self._metadata.applied_index
         )
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether no controller has been reachable for a while, so that the metadata may be stale."""
+        return not self.held and self._env.clock.now_s() - self._heard_s > _CUT_OFF_S
 
     def watch(self, on_change: Callable[[bool], None]) -> None:
         """Register a callback that runs soon after this node gains or loses its lease."""
@@ -187,6 +196,7 @@ class HeartbeatSender:
     def _send_heartbeat(self, node: str) -> None:
         clock, unanswered = self._env.clock, self._unanswered.setdefault(node, {})
         sent_s, sent_ms, lease_s = clock.now_s(), clock.system_ms(), self._options.lease_s
+        self._heard_s = min(self._heard_s, sent_s)
         for overdue in [n for n, at_s in unanswered.items() if sent_s - at_s >= lease_s]:
             self._calls.abandon(overdue)
         if len(unanswered) >= _UNANSWERED_MAX:
@@ -262,6 +272,8 @@ class HeartbeatSender:
         return rows
 
     def _take(self, node: str, response: HeartbeatResponse, sent_s: float) -> None:
+        if response.lease_ms or node == self._metadata.leader != self._me:
+            self._heard_s = self._env.clock.now_s()
         if response.probe:
             self.on_probe()
         if response.lease_ms:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from functools import partial
 from typing import Final, get_args
@@ -20,7 +20,7 @@ from chronosdb.node.peers.stateless_messages import LeasesLost, Pull, Pulled, Pu
 from chronosdb.node.runtime.locks import KeyedLock
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.wire import messages as m
-from chronosdb.wire.errors import Conflict
+from chronosdb.wire.errors import Conflict, Overloaded
 
 #: The member has this name on every node, so that it is listed once.
 _MEMBER: Final = "chronos.http"
@@ -32,7 +32,10 @@ WATCHES_MAX: Final = 64
 class PullServer:
     """Serves `Pull` and `SettleLeases` for the partitions that this node leads."""
 
-    def __init__(self, broker: Broker, consumers: Consumers, fanout: Fanout) -> None:
+    def __init__(
+        self, broker: Broker, consumers: Consumers, fanout: Fanout, has_lease: Callable[[], bool]
+    ) -> None:
+        self._has_lease = has_lease
         self._broker = broker
         self._consumers = consumers
         self._me = fanout.me
@@ -55,6 +58,8 @@ class PullServer:
                     self._consumers.leave(self._members.pop(key).subscription, orderly=True)
 
     async def _pull(self, node: str, request: Pull) -> Pulled:
+        if not self._has_lease():  # Another node may be leading, so "no events" would be a guess.
+            raise Overloaded(f"node {self._me} may not lead any partition now; try another node")
         key, frames = (request.topic, request.group), []
         async with self._member(key, request.mode or "shared", request.start) as member:
             if request.limit or request.serial:

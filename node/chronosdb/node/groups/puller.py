@@ -3,6 +3,8 @@
 Waiting and leasing are separate requests. A long poll therefore leases nothing that it cannot
 return, and can be abandoned at any time. Of a group's waiting clients, only the first watches the
 leaders, so their number adds no traffic.
+
+A pull says which partitions it could not ask, and fails if it could ask none (guarantee I31).
 """
 
 from __future__ import annotations
@@ -11,7 +13,7 @@ import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final
+from typing import Final, TypeAlias
 
 import trio
 from msgspec.structs import replace
@@ -37,6 +39,13 @@ _WATCH_MS: Final = 1000
 #: The interval for a leader that fails or cannot wait. Every pull waits at least this long, because
 #: a keyed group has to read its keys first.
 _POLL_S: Final = 0.1
+#: A numbered pull waits no longer than this for a leader that fails. Its client may know better nodes.
+_FAILING_S: Final = 3.0
+
+#: Takes the partitions of a pull that have no leader, or whose leader has not answered.
+OnMissed: TypeAlias = Callable[[list[int]], None]
+#: The last error of each leader that has not answered one pull since.
+_Failures: TypeAlias = dict[str, ChronosError]
 
 
 class Puller:
@@ -58,10 +67,15 @@ class Puller:
         self._output = output
         self._watching = KeyedLock[GroupKey]()
 
-    async def pull(self, request: Pull, room: Callable[[], int]) -> list[m.Deliver]:
+    async def pull(
+        self, request: Pull, room: Callable[[], int], on_missed: OnMissed
+    ) -> list[m.Deliver]:
         """Lease up to `room()` events as soon as there are any.
 
         Return none after `request.wait_ms`, or if there is no room any more.
+
+        Raises:
+            ChronosError: none of the topic's leaders answers.
         """
         key = (request.topic, request.group)
         await self._broker.ensure_dead_letter_topic(request.topic)
@@ -80,8 +94,23 @@ class Puller:
                 await self._take_back(replace(request, limit=0))
         if not request.limit:
             return []
-        frames = await self._take(self._leaders(request.topic), request, room)
-        return frames or await self._wait_and_take(request, room)
+        failures: _Failures = {}
+        frames = await self._take(self._leaders(request.topic), request, room, failures)
+        frames = frames or await self._wait_and_take(request, room, failures)
+        if missed := self._missed(request.topic, failures):
+            if not frames and len(missed) == self._broker.topic(request.topic).partitions:
+                no_leader = Overloaded(f"topic {request.topic!r} has no leader now; try again")
+                raise next(iter(failures.values()), no_leader)
+            on_missed(missed)
+        return frames
+
+    def _missed(self, topic: str, failures: _Failures) -> list[int]:
+        """Return the partitions that have no leader, or one that has failed."""
+        if not self._fanout.standalone:
+            with suppress(NotFound):  # Leased events must reach the client.
+                leaders = enumerate(self._broker.topic(topic).leaders)
+                return [index for index, node in leaders if not node or node in failures]
+        return []
 
     async def settle(self, request: SettleLeases) -> list[Lease]:
         """Send a verdict to the partition's leader; return the leases on which it had no effect."""
@@ -103,17 +132,21 @@ class Puller:
             for node in leaders:
                 nursery.start_soon(tell, node)
 
-    async def _wait_and_take(self, request: Pull, room: Callable[[], int]) -> list[m.Deliver]:
+    async def _wait_and_take(
+        self, request: Pull, room: Callable[[], int], failures: _Failures
+    ) -> list[m.Deliver]:
         deadline_s = trio.current_time() + max(request.wait_ms / 1000, _POLL_S)
         frames: list[m.Deliver] = []
         with trio.move_on_at(deadline_s) as scope:
             async with self._watching.exclusive((request.topic, request.group)):
                 while not frames and room():
+                    if request.serial and self._missed(request.topic, failures):
+                        deadline_s = min(deadline_s, trio.current_time() + _FAILING_S)
                     scope.deadline = deadline_s
                     try:
-                        if ready := await self._watch(request):
+                        if ready := await self._watch(request, failures):
                             scope.deadline = math.inf  # Leased events must reach the client.
-                            frames = await self._take(ready, request, room)
+                            frames = await self._take(ready, request, room, failures)
                     except ChronosError as error:
                         if not error.retryable:
                             raise
@@ -135,13 +168,13 @@ class Puller:
         return sorted(sorted(nodes), key=lambda _: self._random.random())
 
     async def _take(
-        self, nodes: list[str], request: Pull, room: Callable[[], int]
+        self, nodes: list[str], request: Pull, room: Callable[[], int], failures: _Failures
     ) -> list[m.Deliver]:
         with await self._output.turn(urgent=True):
-            return await self._lease(nodes, request, room)
+            return await self._lease(nodes, request, room, failures)
 
     async def _lease(
-        self, nodes: list[str], request: Pull, room: Callable[[], int]
+        self, nodes: list[str], request: Pull, room: Callable[[], int], failures: _Failures
     ) -> list[m.Deliver]:
         """Lease ready events from one node after another. Only some need to be available."""
         frames: list[m.Deliver] = []
@@ -153,13 +186,15 @@ class Puller:
             try:
                 part = replace(request, limit=limit)
                 frames += (await self._router.request(node, part, Pulled, PULL)).frames
+                failures.pop(node, None)
             except ChronosError as error:
+                failures[node] = error
                 errors.append(error)
                 if len(errors) == len(nodes) or not (error.retryable or frames):
                     raise
         return frames
 
-    async def _watch(self, request: Pull) -> list[str]:
+    async def _watch(self, request: Pull, failures: _Failures) -> list[str]:
         """Wait for a moment, and return early with the leaders that have an event."""
         watch = replace(request, limit=0, wait_ms=_WATCH_MS, serial=None)
         leaders = self._leaders(request.topic)
@@ -167,8 +202,16 @@ class Puller:
 
         async def ask(node: str) -> None:
             while True:
-                with suppress(ChronosError):
-                    if (await self._fanout.request(node, watch, Pulled)).ready:
+                # A leader that has failed must answer at once, because waiting looks like silence.
+                question = replace(watch, wait_ms=0) if node in failures else watch
+                try:
+                    answer = await self._fanout.request(node, question, Pulled)
+                except ChronosError as error:
+                    if error.retryable:
+                        failures[node] = error
+                else:
+                    failures.pop(node, None)
+                    if answer.ready:
                         ready.append(node)
                         nursery.cancel_scope.cancel()
                 # However many groups wait, their polls add up to a bounded rate.

@@ -8,6 +8,7 @@ from typing import cast
 from chronosdb.node.api.access import Action, Kind, Resource
 from chronosdb.node.api.base_session import BaseSession
 from chronosdb.node.api.operation import operation
+from chronosdb.node.groups.puller import OnMissed
 from chronosdb.node.peers.stateless_messages import (
     MAX_PULL_EVENTS,
     MAX_WAIT_MS,
@@ -39,7 +40,7 @@ def _topic(_: object, request: m.Replay) -> Resource:
     return Resource(Kind.TOPIC, request.topic)
 
 
-def _group(_: object, request: Pull | SettleLeases, *_args: object) -> Resource:
+def _group(_: object, request: Pull | SettleLeases, *_args: object, **_options: object) -> Resource:
     return Resource(Kind.GROUP, request.topic, request.group)
 
 
@@ -47,12 +48,18 @@ class StatelessOperations(BaseSession):
     """The `Session` methods that consume and replay without a stream."""
 
     @operation(Action.CONSUME, _group, Pull)
-    async def pull(self, request: Pull, room: Callable[[], int] | None = None) -> list[m.Deliver]:
+    async def pull(
+        self,
+        request: Pull,
+        room: Callable[[], int] | None = None,
+        on_missed: OnMissed = lambda _partitions: None,
+    ) -> list[m.Deliver]:
         """Wait for a group's events and lease them. The leases outlive the session.
 
         `room` replaces `request.limit`, for a caller whose capacity changes while it waits.
+        `on_missed` is called if the result leaves out some partitions.
         """
-        return await self._backend.puller.pull(request, room or (lambda: request.limit))
+        return await self._backend.puller.pull(request, room or (lambda: request.limit), on_missed)
 
     @operation(Action.CONSUME, _group, SettleLeases)
     async def settle_leases(self, request: SettleLeases) -> list[Lease]:

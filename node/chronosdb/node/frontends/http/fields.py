@@ -187,6 +187,7 @@ _STORIES: Final = {
     "RetrySelection.ids": "The ids of the events.",
     "Story.groups": "The outcome in each group; empty unless the event has fired.",
     "traceback": "The exception's traceback, without its middle if over 8,192 characters.",
+    "Deliveries.unreachable": "The partitions that this node could not ask. Another node may serve them.",
     "withdrawn": "Whether no group receives the event, including those that are created later.",
     "worker": "The member that has or had the event, if known.",
     "PullOptions.worker": "The process to name in the stories of the events.",

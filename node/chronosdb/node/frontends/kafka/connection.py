@@ -22,7 +22,7 @@ from chronosdb.node.runtime.budget import Share
 from chronosdb.node.runtime.environment import Environment
 from chronosdb.node.runtime.signal import Signal
 from chronosdb.node.runtime.streams import Stream
-from chronosdb.wire.errors import ChronosError, ProtocolError
+from chronosdb.wire.errors import ChronosError, Overloaded, ProtocolError
 from chronosdb.wire.limits import MAX_FRAME_BYTES, MAX_HANDSHAKE_FRAME_BYTES
 
 logger = logging.getLogger(__name__)
@@ -61,6 +61,7 @@ class Connection:
         self._scope = trio.CancelScope()
         self._login = Login(service, stream, self._scope.cancel)
         self._dispatcher = Dispatcher(apis, self._login, self._host, config, env)
+        self._is_cut_off = service.is_cut_off
         self._slots: deque[_Slot] = deque()
         self._progress = Signal()
         self._input, self._output = service.input, service.output
@@ -126,6 +127,9 @@ class Connection:
                     await self._progress.wait()
                 if (frame := await anext(frames, None)) is None:
                     break
+            if self._is_cut_off():
+                # After any error code, clients would ask this node again for its stale metadata.
+                raise Overloaded("this node is cut off from the majority of its cluster")
             response = await self._dispatcher.handle(frame)
             self._slots.append(slot := _Slot(len(frame)))
             self._input.used += slot.request_bytes

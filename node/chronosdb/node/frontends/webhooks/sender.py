@@ -206,7 +206,7 @@ class WebhookSender:
 
     async def _lease(self, request: Pull) -> list[Delivery]:
         events = []
-        for frame in await self._session.pull(request, self._room):
+        for frame in await self._session.pull(request, self._room, self._note_missed):
             for event in deliveries(frame):
                 self._leases.hold(event.partition, event.lease, frame.lease_ms)
                 events.append(event)
@@ -404,6 +404,9 @@ class WebhookSender:
         )
         logger.warning("webhook %s: %s", self._name, problem)
         self._note_error(problem)
+
+    def _note_missed(self, partitions: list[int]) -> None:
+        self._note_error(f"cannot read the group's events in the partitions {partitions}")
 
     def _note_failure(self, reason: str) -> None:
         self._failed_in_a_row += 1

@@ -105,6 +105,7 @@ class Deliveries(Output):
     """The leased events; none if the wait ended first."""
 
     events: list[Delivery]
+    unreachable: list[int] | UnsetType = UNSET
 
 
 class Receipts(Input):
@@ -161,7 +162,8 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
     if body.acks:
         await _settle(call, topic, group, Receipts(body.acks), "ack")
     events = []
-    for frame in await call.retry(call.session.pull, request):
+    missed: list[int] = []
+    for frame in await call.retry(call.session.pull, request, on_missed=missed.extend):
         batch, attempts = EventBatch(frame.batch), frame.attempts.cast("H")
         levels = frame.suspicion if isinstance(frame, DeliverSuspects) else None
         for i, position in enumerate(frame.positions.cast("q")):
@@ -179,7 +181,7 @@ async def pull(call: Call, topic: Name, group: Name, body: PullOptions) -> Deliv
                     sent_ts=frame.sent_ms,
                 )
             )
-    return Deliveries(events)
+    return Deliveries(events, missed or UNSET)
 
 
 @routes.post(GROUP + "/leave")
@@ -252,7 +254,11 @@ async def _settle(
         request = SettleLeases(
             topic, group, index, list(leases[index]), verdict, ms, reason, **fields
         )
-        ended = await call.retry(call.session.settle_leases, request)
+        if verdict == "extend" and request.cooperative:
+            # Such a worker retries by itself, and must hear of an outage before its lease runs out.
+            ended = await call.session.settle_leases(request)
+        else:
+            ended = await call.retry(call.session.settle_leases, request)
         lost.extend(leases[index][lease] for lease in ended)
 
     await each(leases, settle)
