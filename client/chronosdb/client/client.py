@@ -1054,7 +1054,8 @@ class Client:
             **settings: `rate` limits the deliveries per second, and `concurrency` the
                 unacknowledged events, of all members together. In a fair group, `key_rate` and
                 `key_concurrency` do the same for each key. `max_attempts`, `ack_timeout_ms`,
-                `backoff_ms` and `backoff_max_ms` replace the topic's.
+                `backoff_ms` and `backoff_max_ms` replace the topic's, and `reconnect_grace_ms`
+                the node's.
 
         Raises:
             NotFound: no such topic or group.

@@ -19,6 +19,7 @@ _BOUNDS: Final[dict[str, tuple[float, int]]] = {
     "ack_timeout_ms": (1, MAX_DELAY_MS),
     "backoff_ms": (0, MAX_DELAY_MS),
     "backoff_max_ms": (0, MAX_DELAY_MS),
+    "reconnect_grace_ms": (0, 3_600_000),
 }
 
 

@@ -893,6 +893,7 @@ export interface components {
          *         handler_rate: The `group_rate` of a worker's handler. It is the `rate` unless that was set.
          *         key_rate: The deliveries per second of each key, in a fair group.
          *         key_concurrency: The unacknowledged events of each key, in a fair group.
+         *         reconnect_grace_ms: How long leases outlast a broken connection; None for the node's setting.
          */
         GroupControls: {
             /** @description Whether the group is paused. */
@@ -919,6 +920,8 @@ export interface components {
             key_rate: number | null;
             /** @description In a fair group, the most unacknowledged events of each key. */
             key_concurrency: number | null;
+            /** @description How long leases outlast a broken connection; null for the node's. */
+            reconnect_grace_ms: number | null;
         };
         /**
          * GroupChange

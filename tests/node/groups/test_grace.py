@@ -316,6 +316,28 @@ async def test_a_reset_connection_keeps_the_job_and_blames_no_event(clock, mode)
         assert [one.state for one in (await db.story("t", "a")).groups] == ["retrying"]
 
 
+@pytest.mark.parametrize(
+    ("of_node", "of_group", "moved"),
+    [(500, None, ["a"]), (20_000, None, []), (500, 20_000, []), (20_000, 500, ["a"])],
+)
+async def test_reconnect_grace_decides_whether_a_job_outlasts_a_proxys_restart(
+    clock, of_node, of_group, moved
+):
+    async with (
+        standalone(clock, "a", reconnect_grace_ms=of_node) as (node, db),
+        (line := Line(node)).consume() as busy,
+    ):
+        if of_group is not None:
+            await db.update_group("t", "g", reconnect_grace_ms=of_group)
+        await start(busy)
+        async with join(db) as idle:
+            line.block()
+            await line.reset()
+            await trio.sleep(8)
+            line.unblock()
+            assert await received(idle, 25) == moved
+
+
 @pytest.mark.parametrize(("outage_s", "resets", "every_s"), [(20, 1, 0.1), (0, 10, 1.5)])
 async def test_earlier_troubles_do_not_delay_the_reconnect_after_a_reset(
     clock, outage_s, resets, every_s

@@ -95,7 +95,7 @@ def resume(app: App, topic: str, name: str) -> None:
     multiple=True,
     callback=parsed_by(parse_header),
     help="Replace a retry setting of the topic: max_attempts=3, ack_timeout_ms=5m, backoff_ms,"
-    " backoff_max_ms. Repeatable.",
+    " backoff_max_ms; or the node's reconnect_grace_ms. Repeatable.",
 )
 @click.option(
     "--reset",

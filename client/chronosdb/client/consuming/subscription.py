@@ -408,7 +408,12 @@ class Subscription:
             return []
         return [one for one in part.events() if one.was_left_behind(holder)]
 
-    async def _with_leases(self, slices: Sequence[Slice], attempt: Callable[[], Awaitable[T]], on_timeout: Callable[[], None] = lambda: None) -> T:
+    async def _with_leases(
+        self,
+        slices: Sequence[Slice],
+        attempt: Callable[[], Awaitable[T]],
+        on_timeout: Callable[[], None] = lambda: None,
+    ) -> T:
         """Retry a nack or an extension. Raise LeaseLost if no node takes over its leases in time."""
         try:
             return await self._membership.retry(attempt)

@@ -24,6 +24,7 @@ class GroupControls(Struct, frozen=True, array_like=True):
         handler_rate: The `group_rate` of a worker's handler. It is the `rate` unless that was set.
         key_rate: The deliveries per second of each key, in a fair group.
         key_concurrency: The unacknowledged events of each key, in a fair group.
+        reconnect_grace_ms: How long leases outlast a broken connection; None for the node's setting.
     """
 
     paused: bool = False
@@ -38,6 +39,7 @@ class GroupControls(Struct, frozen=True, array_like=True):
     handler_rate: float | None = None
     key_rate: float | None = None
     key_concurrency: int | None = None
+    reconnect_grace_ms: int | None = None
 
 
 class GroupSummary(Struct, frozen=True, array_like=True):

@@ -38,7 +38,12 @@ export class Group {
   /** The consecutive pulls that left out some partitions. */
   #partialPulls = 0;
 
-  constructor(api: Api, { topic, group }: GroupName, pullWaitMs: number | undefined, report: Report) {
+  constructor(
+    api: Api,
+    { topic, group }: GroupName,
+    pullWaitMs: number | undefined,
+    report: Report,
+  ) {
     this.#report = report;
     this.#api = api;
     this.#wait = new PullWait(pullWaitMs);

@@ -419,7 +419,9 @@ class Node:
         self, identity: Identity, mode: NodeMode, broker: Broker, server: Server, load: LoopLoad
     ) -> Backend:
         env, metadata, fanout = self._env, mode.metadata, mode.fanout
-        consumers = Consumers(broker, mode.owners, self._config.lease_grace_ms)
+        consumers = Consumers(
+            broker, mode.owners, self._config.lease_grace_ms, self._config.reconnect_grace_ms
+        )
         coordinator = Coordinator(metadata, fanout, consumers, mode.may_lead, env.random)
         details = NodeDetails(identity, self._config.data_dir, env.clock.now_ms())
         schedules = Schedules(env, metadata, broker, fanout, mode.scheduler_leadership)

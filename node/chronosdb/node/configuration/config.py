@@ -311,6 +311,13 @@ class Config:
         "before those are delivered again. 0s: do not wait.",
         high="1h",
     )
+    reconnect_grace_ms: int = setting(
+        "500ms",
+        DURATION,
+        "How long a worker keeps its running events after its connection breaks, as when a proxy "
+        "restarts. A killed worker's events wait as long. A group can override it.",
+        high="1h",
+    )
     max_attempts: int = setting(
         "5",
         INTEGER,

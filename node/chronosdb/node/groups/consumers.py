@@ -75,9 +75,10 @@ class _Group:
 class Consumers:
     """The consumer groups that have members connected to this node."""
 
-    def __init__(self, broker: Broker, owners: Owners, grace_ms: int) -> None:
+    def __init__(self, broker: Broker, owners: Owners, grace_ms: int, reconnect_ms: int) -> None:
         self.grace_rules = GraceRules(
             grace_ms,
+            reconnect_ms,
             is_enabled=lambda: broker.feature_level >= FeatureLevel.V4,
             keeps_rates=lambda: broker.feature_level >= FeatureLevel.V5,
         )

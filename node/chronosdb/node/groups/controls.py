@@ -28,6 +28,7 @@ logger = logging.getLogger(__name__)
 #: The metadata holds only integers, so it stores rates multiplied by this.
 _RATE_SCALE: Final = 10**9
 _LIMITS: Final = frozenset({"rate", "concurrency"})
+_RECONNECT: Final = "reconnect_grace_ms"
 #: Time allowed for creating a group in all partitions, including failovers.
 _CREATE_TIMEOUT_S: Final = 8.0
 
@@ -49,6 +50,7 @@ def controls_of(info: GroupInfo) -> GroupControls:
         handler_rate=rates.get("handler_rate"),
         key_rate=rates.get("key_rate"),
         key_concurrency=stored.get("key_concurrency"),
+        reconnect_grace_ms=stored.get(_RECONNECT),
     )
 
 
@@ -130,6 +132,10 @@ class ControlAdmin:
             require_level(self._metadata.view, FeatureLevel.V4, "a limit per key")
         elif self._metadata.view.feature_level < FeatureLevel.V4:  # No group has one to remove.
             reset = [name for name in reset if name not in KEY_CONTROLS]
+        if _RECONNECT in settings:
+            require_level(self._metadata.view, FeatureLevel.V5, f"a group's own {_RECONNECT}")
+        elif self._metadata.view.feature_level < FeatureLevel.V5:
+            reset = [name for name in reset if name != _RECONNECT]
         changes = {k: round(v * _RATE_SCALE if k in RATES else v) for k, v in settings.items()}
         if "backoff_ms" in changes:
             stored = self._broker.group(topic, group).controls

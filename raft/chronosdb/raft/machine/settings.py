@@ -40,6 +40,7 @@ KEY_CONTROLS = frozenset({"key_concurrency", "key_rate"})
 GROUP_CONTROLS: Mapping[str, Bounds] = MappingProxyType(
     {
         **GROUP_SETTINGS,
+        "reconnect_grace_ms": Bounds(0),  # Needs feature level 5.
         **dict.fromkeys(("concurrency", "rate", "handler_rate", *sorted(KEY_CONTROLS)), Bounds(1)),
     }
 )

@@ -148,6 +148,7 @@ _CONTROLS: Final = {
     "backoff_max_ms": "The longest wait before a retry; null for the topic's.",
     "backoff_ms": "The wait before the first retry; null for the topic's.",
     "concurrency": "The most unacknowledged events of all members together; null for no limit.",
+    "reconnect_grace_ms": "How long leases outlast a broken connection; null for the node's.",
     "controls": "The group's pause, limits and retry settings.",
     "GroupChange.settings": "Settings by name: `rate`, `concurrency`, `key_rate`,"
     " `key_concurrency`, or a retry setting such as"

@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import weakref
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from itertools import islice
@@ -36,7 +36,7 @@ from chronosdb.node.partition.views.roster import LEGACY, PULLERS, Roster
 from chronosdb.node.partition.writing.proposals import Outcome
 from chronosdb.sched import GroupQueue, KeyLimiter, Lease, RunSet, Stage
 
-#: How long a member keeps its leases without a connection. A killed worker's events wait this long.
+#: The default of `reconnect_grace`.
 RECONNECT_MS: Final = 500
 #: A retry that is due within this time may have been due already on the former leader's clock.
 _SKEW_MS: Final = 1000
@@ -52,6 +52,8 @@ class GraceRules:
     """What all groups of a node share."""
 
     grace_ms: int = 0
+    #: How long a member keeps its leases without a connection. A killed worker's events wait as long.
+    reconnect_ms: int = RECONNECT_MS
     #: Tells whether every node can read ROSTER records.
     is_enabled: Callable[[], bool] = lambda: False
     #: Tells whether every node can read the `last_starts` of a handover.
@@ -68,6 +70,7 @@ class _Group(Protocol):
     saved: GroupState
     queue: GroupQueue
     token: int
+    settings: Mapping[str, int]
     limiter: KeyLimiter | None
 
     def ack(self, runs: Iterable[Run], outcome: Outcome, *, member: int) -> None: ...
@@ -227,11 +230,18 @@ class Grace:
         has_leases = absence is not None or self._queue.in_flight(member.id)
         if can_resume and has_leases and not orderly:
             earlier = absence.connections if absence else []
-            until_ms = self._host.monotonic_ms() + min(RECONNECT_MS, self._rules.grace_ms)
+            until_ms = self._host.monotonic_ms() + self._reconnect_ms()
             self._absent[member.entry] = _Absence([*earlier, member], until_ms)
             self._host.agenda.after(until_ms - self._host.monotonic_ms(), self._check_deadlines)
         else:
             self._release(member, orderly=orderly)
+
+    def _reconnect_ms(self) -> int:
+        """Return how long a member's leases outlast its connection."""
+        rules = self._rules
+        reconnect_ms = self._group.settings.get("reconnect_grace_ms", rules.reconnect_ms)
+        # A `lease_grace` that turns waiting off, or nearly, applies to this wait too.
+        return min(reconnect_ms, rules.grace_ms) if rules.grace_ms < RECONNECT_MS else reconnect_ms
 
     def hand_over(self, outcome: Outcome) -> None:
         """Log exactly which events are leased, so that the next leader withholds no others."""

@@ -35,6 +35,7 @@ const SETTINGS = {
   ack_timeout_ms: ["Ack timeout", "the topic's"],
   backoff_ms: ["First retry delay", "the topic's"],
   backoff_max_ms: ["Longest retry delay", "the topic's"],
+  reconnect_grace_ms: ["Reconnect grace", "the node's"],
 };
 
 const routeOf = (topic, name) => path`/topics/${topic}/groups/${name}`;
