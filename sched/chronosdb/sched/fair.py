@@ -357,6 +357,12 @@ class FairQueue(LookAheadQueue):
             return wake_ms if own_ms is None else own_ms
         return min(own_ms, wake_ms)
 
+    def set_forward(self, by_ms: int) -> None:
+        """Keep the time that is left of each lease and each key's wait, after the clock jumped."""
+        if self.limiter is not None:
+            self.limiter.pacer.set_back(-by_ms)
+        super().set_forward(by_ms)
+
     def set_back(self, by_ms: int, now_ms: int) -> RetryRows:
         """Move all deadlines earlier after the clock jumped back; return the changed retries."""
         if self.limiter is not None:

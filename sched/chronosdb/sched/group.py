@@ -498,6 +498,13 @@ class GroupQueue:
         wait_ms = max(self.policy.backoff_max_ms, by_ms - DURATION_MAX_MS)
         return self._retries.set_back(by_ms, now_ms + wait_ms)
 
+    def set_forward(self, by_ms: int) -> None:
+        """Keep the time that each lease has left, after the system clock jumped forward.
+
+        Retries are due at a time of day, as events are, so they do not move.
+        """
+        self._leases.set_forward(by_ms)
+
     def allow_renewals(self, now_ms: int) -> None:
         """Give all leases time to be renewed, after a period in which none could be."""
         self._leases.postpone(now_ms + self.policy.ack_timeout_ms // 2)

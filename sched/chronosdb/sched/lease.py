@@ -212,6 +212,11 @@ class LeaseTable:
             earlier = lease._replace(deadline_ms=lease.deadline_ms - by_ms)
             self._replace(piece, earlier)
 
+    def set_forward(self, by_ms: int) -> None:
+        """Move all lease deadlines `by_ms` later, after the system clock jumped forward."""
+        for piece in list(self._leases):
+            self._advance(piece, piece[2].deadline_ms + by_ms, piece[2].stage)
+
     def postpone(self, deadline_ms: int) -> None:
         """Let no lease end before `deadline_ms`."""
         for piece in [piece for piece in self._leases if piece[2].deadline_ms < deadline_ms]:

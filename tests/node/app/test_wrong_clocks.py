@@ -370,3 +370,19 @@ async def test_a_node_whose_time_differs_from_the_majoritys_does_not_lead(clock)
         pause(nodes, *(node for node in nodes.running if node.name != leader))
         await trio.sleep(10)
         assert (await nodes.wait_for_leaders()).leaders != (leader,)
+
+
+@MODES
+@pytest.mark.parametrize("steps_ms", [[60_000], [YEAR_MS], [60_000, -60_000], [-60_000, 60_000]])
+async def test_a_step_of_the_clock_neither_ends_nor_lengthens_a_lease(clock, mode, steps_ms):
+    async with alone(clock, {"ack_timeout_ms": 20_000, "backoff_ms": 0}) as (node, db):
+        await publish(db, "job")
+        async with db.consume("t", group="g", mode=mode) as events:
+            await anext(events)
+            began_s = trio.current_time()
+            for step_ms in steps_ms:
+                await trio.sleep(2)
+                node.wall.offset_ms += step_ms
+            again = await receive(events, 60)
+            assert again.attempt == 2
+            assert 19 < trio.current_time() - began_s < 25

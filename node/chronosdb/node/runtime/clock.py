@@ -91,6 +91,11 @@ class Clock:
         start_ns, stop_ns = self._unchecked
         return (wall_ns if start_ns <= wall_ns < stop_ns else self._checked_ns()) // 1_000_000
 
+    @property
+    def skipped_ms(self) -> int:
+        """How far the time has jumped forward in all, as of the last reading."""
+        return 0 if self.keeper is None else self.keeper.skipped_ms
+
     def known_ms(self) -> int | None:
         """Return the node's time, or None while it may not be acted on."""
         now_ms = self.now_ms()

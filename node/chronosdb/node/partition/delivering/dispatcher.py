@@ -156,6 +156,8 @@ class Dispatcher:
         #: The names of those that the next turn serves, as an ordered set.
         self._woken: OrderedDict[str, None] = OrderedDict()
         self._seen_ms = 0  # the previous clock reading
+        #: The clock's jumps forward that the leases have been moved by.
+        self._skipped_ms = env.clock.skipped_ms
         self._stopping = False
         #: False when another node may be leading. Checked on every turn, because a paused process
         #: receives no notification. Call `wake` when the result changes.
@@ -516,7 +518,7 @@ class Dispatcher:
             self._committer,
             self.failures,
             self._now_ms,
-            self._env.clock.now_ms,
+            self._clock_ms,
             self._env.random.random,
             self.wake,
             on_dead_letters,
@@ -557,9 +559,20 @@ class Dispatcher:
         groups = () if self._stopping or self._nursery is None else self._active.values()
         return any(group.pool.members and group.reader.keeps_up(end) for group in groups)
 
+    def _clock_ms(self) -> int:
+        """Read the clock. If it stepped forward, shift leases, which last for time that passes."""
+        clock = self._env.clock
+        now_ms = clock.now_ms()
+        if by_ms := clock.skipped_ms - self._skipped_ms:
+            self._skipped_ms += by_ms
+            for group in self._groups.values():
+                group.queue.set_forward(by_ms)
+            now_ms = clock.now_ms()  # Another thread may have noticed the step just now.
+        return now_ms
+
     def _now_ms(self) -> int:
         """Read the clock. If it stepped back, shift leases and retries to keep their durations."""
-        now_ms = self._env.clock.now_ms()
+        now_ms = self._clock_ms()
         self._seen_ms, by_ms = now_ms, self._seen_ms - now_ms
         if by_ms > _STEP_MS:
             for group in self._groups.values():

@@ -245,6 +245,7 @@ class Grace:
 
     def hand_over(self, outcome: Outcome) -> None:
         """Log exactly which events are leased, so that the next leader withholds no others."""
+        self._host.clock_ms()  # After a step of the clock, this corrects the leases' deadlines.
         pieces = self._queue.next_leases(0, RECORD_ROWS + 1)
         runs = list(iter(RunSet([*(piece[:2] for piece in pieces), *self._queue.withheld])))
         holders = self._awaited.copy() if self._queue.withheld else set()

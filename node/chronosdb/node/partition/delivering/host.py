@@ -20,7 +20,7 @@ class Host(NamedTuple):
     failures: FailureWriter
     #: Reads the clock, and first adjusts leases and retries if it was set back, which may write.
     now_ms: Callable[[], int]
-    #: Reads the clock, without that adjustment.
+    #: Reads the clock. It adjusts leases only if that was set forward, which writes nothing.
     clock_ms: Callable[[], int]
     #: Returns a random number in [0, 1), for jitter.
     unit: Callable[[], float]
