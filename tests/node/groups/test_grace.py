@@ -369,6 +369,24 @@ async def test_a_nack_that_is_given_up_during_an_outage_still_counts(clock, verd
         assert (await db.story("t", "a")).of("g").state == state
 
 
+async def test_a_release_that_a_leader_without_a_majority_refuses_is_repeated(nodes):
+    [leader] = (await nodes.topic(partitions=1)).leaders
+    others = [node for node in nodes.running if node.name != leader]
+    async with nodes.library() as db, join(db) as events:
+        await publish(db, "a")
+        job = await start(events)
+        await job.extend(3600)
+        for node in others:
+            await node.kill()
+        await trio.sleep(5)
+        job.release()
+        await trio.sleep(2)
+        async with trio.open_nursery() as nursery:
+            for node in others:
+                nursery.start_soon(node.start)
+        assert await received(events, 15) == ["a"]
+
+
 @pytest.mark.parametrize("patience_s", [1, 60])
 async def test_an_ack_that_is_given_up_during_an_outage_still_counts(clock, patience_s):
     async with standalone(clock, "a") as (node, db), join(db) as events:

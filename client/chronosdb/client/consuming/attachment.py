@@ -14,6 +14,7 @@ from typing import Final, NamedTuple
 from chronosdb.client.consuming.credits import NodeCredits
 from chronosdb.client.consuming.node_clock import NodeClock
 from chronosdb.client.consuming.outcomes import Verdict
+from chronosdb.client.consuming.refusals import Refusals
 from chronosdb.client.consuming.runs import Run, encode_runs, merged
 from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.network.connection import Connection, Sink
@@ -63,7 +64,10 @@ class Attachment:
     It sends the consumer's subscribe, ack, nack and flow-control requests.
     """
 
-    def __init__(self, connection: Connection, subscription: int, account: NodeCredits) -> None:
+    def __init__(
+        self, connection: Connection, subscription: int, account: NodeCredits, refusals: Refusals
+    ) -> None:
+        self._refusals = refusals
         self.connection = connection
         self.account = account
         #: Whether the node supports releases, claims and idle reports.
@@ -209,13 +213,25 @@ class Attachment:
         )
 
     def release(self, source: Source, runs: list[Run], attempt: int, cause: m.ReleaseCause) -> None:
-        """Return events to the group. If the request fails, their leases expire instead."""
+        """Return events to the group, now or after an outage."""
         partition, since_ms = source
-        self.connection.send_request(
-            lambda request: m.Release(
+
+        def release(request: int) -> m.Release:
+            return m.Release(
                 request, self.subscription, partition, encode_runs(runs), attempt, cause, since_ms
             )
-        )
+
+        self.insist(partition, lambda: self.connection.send_request(release))
+
+    def insist(self, partition: int, send: Callable[[], ResponseFuture]) -> None:
+        """Send a request that ends leases, until the node takes it or leads in another epoch."""
+        epoch = self.epochs.get(partition)
+
+        def applies() -> bool:
+            is_same_leader = self.epochs.get(partition) == epoch and partition not in self.deposed
+            return self.is_live and is_same_leader
+
+        self._refusals.send(send, applies)
 
     def claim(self, source: Source, runs: list[Run], attempt: int) -> ResponseFuture:
         """Announce that events are about to be handed to the application."""

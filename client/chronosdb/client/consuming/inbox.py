@@ -14,6 +14,7 @@ from chronosdb.client.consuming.chunk import ISOLATED, OPEN, Chunk, Slice
 from chronosdb.client.consuming.credits import Credits, NodeCredits
 from chronosdb.client.consuming.isolation import IsolationLock
 from chronosdb.client.consuming.leases import Leases
+from chronosdb.client.consuming.refusals import Refusals
 from chronosdb.client.consuming.runs import Run, runs_of
 from chronosdb.client.consuming.starts import Starts
 from chronosdb.client.runtime.errors import to_error, to_failed
@@ -67,6 +68,7 @@ class Inbox:
         #: The event that is running alone. Invariant: if set, this inbox holds `_isolation`.
         self._isolated: Slice | None = None
         self._isolated_changed = Signal()
+        self.refusals = Refusals()
         #: Grants the nodes credits that became free without the application's doing.
         self.on_freed: Callable[[], None] = lambda: None
 

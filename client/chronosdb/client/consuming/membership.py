@@ -109,6 +109,7 @@ class Membership:
                         tasks.start_soon(self._watch_starts)
                     tasks.start_soon(self._inbox.end_isolations)
                     tasks.start_soon(self.acks.run)
+                    tasks.start_soon(self._inbox.refusals.run)
                     await self._keep_subscriptions(tasks)
         finally:
             self._end(client_closed())

@@ -144,7 +144,9 @@ class NodeSubscription:
             try:
                 connection = await self._cluster.node(self._address)
                 await checkpoint_if_cancelled()  # `leave` may have been called meanwhile.
-                return await self._subscribe(Attachment(connection, self._number, self.account))
+                return await self._subscribe(
+                    Attachment(connection, self._number, self.account, self._inbox.refusals)
+                )
             except ChronosError as error:
                 self.detach()
                 if not error.retryable and not await self._is_lagging(error):

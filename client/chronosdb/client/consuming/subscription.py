@@ -345,7 +345,11 @@ class Subscription:
         for part in slices:
             with suppress(LeaseLost):
                 attachment = self._membership.require_live(part.chunk.attachment)
-                _send_nacks(attachment, part, Verdict(None, reason))
+                chunk = part.chunk
+                for index in range(part.start, part.stop):
+                    lease = chunk.source, chunk.positions[index], chunk.attempts[index]
+                    nack = partial(attachment.nack, *lease, Verdict(None, reason))
+                    attachment.insist(chunk.partition, nack)
 
     def interrupt(self, slices: Sequence[Slice], error: BaseException) -> None:
         """Nack deliveries whose block was cancelled, or release them if that was a shutdown."""
