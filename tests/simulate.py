@@ -46,6 +46,7 @@ from tests.simulation.run import TROUBLE_S, Result, run
     "--controls", is_flag=True, help="Pause and limit groups in all seeds, not every 13th."
 )
 @click.option("--keys", is_flag=True, help="Add erasure, compaction and a webhook to all seeds.")
+@click.option("--entrances", is_flag=True, help="Add HTTP pulls, a webhook and Kafka fetches.")
 @click.option(
     "--sick-disks", is_flag=True, help="Hang and slow disks in all seeds, not every fifth."
 )
@@ -69,6 +70,7 @@ def main(
     withdrawals: bool,
     controls: bool,
     keys: bool,
+    entrances: bool,
     sick_disks: bool,
     slow_nodes: bool,
     mishaps: bool,
@@ -84,6 +86,7 @@ def main(
         withdrawals=withdrawals,
         controls=controls,
         keys=keys,
+        entrances=entrances,
         sick_disks=sick_disks,
         slow_nodes=slow_nodes,
         mishaps=mishaps,
@@ -102,6 +105,7 @@ def main(
     options = f"--nodes {nodes} --trouble {trouble:g}{' --transactions' * transactions}"
     options += " --withdrawals" * withdrawals + " --controls" * controls + " --keys" * keys
     options += " --sick-disks" * sick_disks + " --slow-nodes" * slow_nodes + " --mishaps" * mishaps
+    options += " --entrances" * entrances
     show(total, perf_counter() - began_s, options, console)
     sys.exit(0 if total.clean else 1)
 

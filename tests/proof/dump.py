@@ -35,8 +35,9 @@ from tests.proof.history import Recorder, content_of
 from tests.proof.metadata_view import metadata_view
 
 _OPTIONS: Final = LogOptions()
-#: The topics of `keys.py`. Each replica rewrites their logs in its own time, so they are left out.
-REWRITTEN_TOPICS: Final = frozenset({"people", "people.dlq", "balances"})
+#: Each replica rewrites the logs of the topics of `keys.py` in its own time. The simulation's topic
+#: "entrances" has clients that the history does not record, and its own checks.
+UNDUMPED_TOPICS: Final = frozenset({"people", "people.dlq", "balances", "entrances"})
 #: Transactions, erasures and compactions are judged by their effects, not by these records. A FAILURE
 #: changes no delivery, and a ROSTER is judged by the second starts that it prevents.
 _BOOKKEEPING: Final = {
@@ -65,7 +66,7 @@ def dump(
     for directory in find_live_logs(disk, DataDir(data_dir).partitions):
         topic_id, partition = directory.rpartition("/")[2].split("-")
         topic = topics.get(int(topic_id), f"deleted {topic_id}")
-        if topic not in REWRITTEN_TOPICS:
+        if topic not in UNDUMPED_TOPICS:
             dump_log(recorder, disk, directory, topic, int(partition))
 
 

@@ -13,7 +13,7 @@ from typing import Any, Final
 from chronosdb.node.commands.log import find_logs
 from chronosdb.raft import ClusterView, TopicInfo
 from chronosdb.wal import CorruptRecord, DataDir, Disk, Log, LogOptions, Record, with_journal
-from tests.proof.dump import REWRITTEN_TOPICS, dump_log
+from tests.proof.dump import UNDUMPED_TOPICS, dump_log
 from tests.proof.history import Recorder
 from tests.proof.metadata_view import metadata_view
 
@@ -58,7 +58,7 @@ def _partitions(
         for name, one in nodes.items()
     }
     for topic in view.topics.values():
-        for partition in range(topic.partitions) if topic.name not in REWRITTEN_TOPICS else ():
+        for partition in range(topic.partitions) if topic.name not in UNDUMPED_TOPICS else ():
             name, replicas = f"{topic.id}-{partition}", topic.replicas[partition]
             copies = {node: found[node][name] for node in replicas if name in found.get(node, ())}
             if copies:

@@ -6,9 +6,10 @@ process and a network interface. All of its I/O is added to the trace.
 
 from __future__ import annotations
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
 from math import inf
-from typing import Any, Final, final
+from typing import Any, Final, TypeVar, final
 
 import trio
 
@@ -23,6 +24,8 @@ from tests.simulation.threads import SteppedThreads
 from tests.simulation.trace import Trace
 from tests.simulation.wall_clock import DriftingWall
 from tests.support.stopped_tasks import Process
+
+T = TypeVar("T")
 
 _SYNCS: Final = frozenset({"fdatasync", "fsync_dir"})
 #: Disk calls that always take time, because commits wait for them.
@@ -72,6 +75,8 @@ class Computer(Machine):
         self.lives = 0
         self._around = around
         self._tasks = Process()
+        #: The calls of `run_inside` that are in progress, and the events that mark their ends.
+        self._calls: dict[trio.CancelScope, trio.Event] = {}
         self._workers = self._new_workers()
         self._rng = random
         self.disk.overheard = self._disk_called
@@ -108,6 +113,38 @@ class Computer(Machine):
         self.disk.overheard = self._disk_called
         return former
 
+    async def run_inside(self, work: Callable[[], Awaitable[T]]) -> T:
+        """Run `work` as a task of the node's process, which pauses and dies with it.
+
+        Raises:
+            ConnectionError: the process does not serve, or has ended meanwhile.
+        """
+        if not self.serves:
+            raise ConnectionRefusedError("the node does not serve")
+        results: list[T] = []
+        scope = trio.CancelScope()
+        ended = self._calls[scope] = trio.Event()
+
+        async def run() -> None:
+            with scope:
+                results.append(await work())
+            del self._calls[scope]
+            ended.set()
+
+        with self._tasks.bearing():
+            self._around.nursery.start_soon(run)
+        try:
+            await ended.wait()
+        finally:
+            scope.cancel()
+        if not results:
+            raise ConnectionResetError("the node's process has ended")
+        return results[0]
+
+    def _cancel_calls(self) -> None:
+        for scope in self._calls:
+            scope.cancel()
+
     def stand_still(self) -> None:
         """Pause the process, as SIGSTOP does. The host keeps receiving network data."""
         self._tasks.stop()
@@ -117,6 +154,7 @@ class Computer(Machine):
 
     async def stop(self) -> None:
         """Stop the node. Its process ends only after an asynchronous fsync that it has left behind."""
+        self._cancel_calls()
         await super().stop()
         while self._workers.is_busy:  # noqa: ASYNC110 - polls the workers
             await trio.sleep(0.01)
@@ -136,6 +174,7 @@ class Computer(Machine):
         self.disk.cut_power_at(1)
         self._workers.kill()
         self.go_on()
+        self._cancel_calls()
         await super().end_process()
 
     def _new_workers(self) -> SteppedThreads:

@@ -22,6 +22,7 @@ from tests.proof.history import read_history
 from tests.proof.pipeline import STAGES
 from tests.simulation.clients import Actor, Clerk, EventPool, Member, Publisher, Withdrawer
 from tests.simulation.ending import Ending
+from tests.simulation.entrances import EntrancesWorkload
 from tests.simulation.keys import KeysWorkload
 from tests.simulation.leaping_clock import LeapingClock
 from tests.simulation.mishaps import scenario, with_mishaps
@@ -75,6 +76,7 @@ def run(
     withdrawals: bool = False,
     controls: bool = False,
     keys: bool = False,
+    entrances: bool = False,
     sick_disks: bool = False,
     slow_nodes: bool = False,
     mishaps: bool = False,
@@ -93,7 +95,7 @@ def run(
             config = replace(config, transactions=config.transactions or transactions)
             config = replace(config, withdrawals=config.withdrawals or withdrawals)
             config = steered(config, seed) if controls else config
-            config = replace(config, keys=config.keys or keys)
+            config = replace(config, keys=config.keys or keys, entrances=entrances)
             if sick_disks:
                 config = replace(config, faults={**config.faults, SICK_DISK: trouble_s / 10})
             if slow_nodes:
@@ -173,9 +175,13 @@ async def _scenario(world: World, trouble_s: float) -> None:
         if keys := KeysWorkload(world) if world.swarm.keys else None:
             await keys.create(db.client)
             actors += keys.actors
+        if entrances := EntrancesWorkload(world) if world.swarm.entrances else None:
+            await entrances.create(db.client)
+            actors += entrances.actors
     async with trio.open_nursery() as living:
-        if keys:
-            living.start_soon(keys.serve_endpoint)
+        workloads = [one for one in (keys, entrances) if one is not None]
+        for workload in workloads:
+            living.start_soon(workload.serve_endpoint)
         publishing = trio.Event()
         living.start_soon(_until_all_have_ended, actors, publishing)
         living.start_soon(Tracer(world).run)
@@ -186,8 +192,8 @@ async def _scenario(world: World, trouble_s: float) -> None:
         await ending.wait_until_quiet(publishing)
         if feeder:
             await feeder.wait_for_outputs(ending.bound_ms / 1000)
-        if keys:
-            await keys.finish(ending.bound_ms / 1000)
+        for workload in workloads:
+            await workload.finish(ending.bound_ms / 1000)
         living.cancel_scope.cancel()
     if world.swarm.thorough:
         await ending.rebuild_views()

@@ -115,6 +115,8 @@ class Swarm:
     controls: bool = False
     #: Whether keys are erased, a topic is compacted and a webhook is called, beside the rest.
     keys: bool = False
+    #: Whether events are also pulled over HTTP, posted to a webhook and fetched through Kafka.
+    entrances: bool = False
     #: Whether the run is one of `mishaps.py` instead.
     mishaps: bool = False
     #: The fraction of batches on which consumers work for seconds, while their leases are renewed.

@@ -109,6 +109,13 @@ def test_erasure_compaction_and_a_webhook_survive_faults(nodes: int, seed: int) 
 
 
 @pytest.mark.slow
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", CLUSTER_SEEDS)
+def test_pulls_a_webhook_and_fetches_get_every_event(seed: int) -> None:
+    assert run(seed, trouble_s=10, nodes=3, entrances=True).violations == ()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", soak_after(2, range(12)))
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_mishaps_do_no_harm(nodes: int, seed: int) -> None:

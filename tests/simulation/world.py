@@ -14,6 +14,7 @@ import trio
 from chronosdb.client import Client, connect
 from chronosdb.client.runtime.seams import Seams
 from chronosdb.node.configuration.config import Address
+from chronosdb.node.configuration.origins import ORIGINS
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import ClusterView
 from chronosdb.testing.memory_disk import Inode
@@ -35,6 +36,7 @@ TOPIC: Final = "t"
 
 _CLIENT_PORT: Final = 9000
 _PEER_PORT: Final = 9001
+KAFKA_PORT: Final = 9092
 #: The maximum clock error of a cluster node without faults.
 _SYNCHRONIZED_MS: Final = 5
 
@@ -203,6 +205,13 @@ class World:
         rng, most_ms = self._clock_rng, _SYNCHRONIZED_MS
         apart_ms = rng.randint(-most_ms, most_ms) if self.is_cluster else 0
         own = {**ALLOW, "erasure_delay_ms": 500} if self.swarm.keys else {}
+        if self.swarm.entrances:
+            own |= {
+                **ALLOW,
+                "webhook_allow": ORIGINS.read("http://*.example:*"),
+                "kafka_listen": Address("127.0.0.1", KAFKA_PORT),
+                "kafka_advertise": Address(name, KAFKA_PORT),
+            }
         return Computer(
             self._around,
             {**self.swarm.settings, **own, **self._place_of(name, others)},
