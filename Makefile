@@ -13,7 +13,7 @@ PYTEST := $(BIN)/pytest -q --numprocesses auto --dist worksteal
 # Many container images set this. Each process that a test starts would then recompile the source.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: help demo cluster test test-fast soak check platforms format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load upgrade-test compat lowest mutants lock typescript-types clean
+.PHONY: help demo cluster test test-fast soak check platforms format docs bench bench-peers bench-bullmq prove campaign torture mixed cluster-load outages upgrade-test compat lowest mutants lock typescript-types clean
 
 help: ## list these commands
 	@grep -E '^[a-z-]+:.*## ' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 14
@@ -99,6 +99,9 @@ mixed: $(READY) ## check a mixed workload under kills and restarts: make mixed M
 
 cluster-load: $(READY) ## kill, pause, isolate and replace nodes under load: make cluster-load MINUTES=30 SECURE=1
 	$(BIN)/python -m tests.process.load --nodes 3 --rate 5000 --every 15 --minutes $(or $(MINUTES),30) --seed $(or $(SEED),1) $(if $(filter-out 0,$(SECURE)),--secure)
+
+outages: $(READY) ## let every kind of consumer meet every kind of outage (about 10 minutes)
+	$(BIN)/python -m tests.process.outages
 
 upgrade-test: $(READY) ## roll three nodes from each released version to this one and back, under load
 	$(BIN)/python -m tests.process.rolling_upgrade

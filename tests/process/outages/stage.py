@@ -1,0 +1,211 @@
+"""Three nodes behind proxies, and one consumer of each kind."""
+
+from __future__ import annotations
+
+import json
+import os
+import struct
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+from typing import Any, Final
+
+import trio
+
+from chronosdb.client import Client, connect
+from tests.process.cluster_nodes import FOUNDERS, Cluster, ClusterNode
+from tests.process.harness import free_port, now_ms
+from tests.process.outages.proxies import Proxy
+from tests.process.proxy_process import CableProcess
+from tests.process.test_webhooks import LoopbackReceiver
+from tests.process.typescript.toolchain import build
+from tests.support.pki import Pki
+from tests.support.webhooks import Call
+
+CONSUMERS: Final = ("python", "typescript", "celery", "django", "webhook", "kafka")
+#: The consumers whose topics have their names. The frameworks create their own.
+_OWN_TOPICS: Final = ("python", "typescript", "webhook", "kafka")
+_HERE: Final = Path(__file__).parent
+#: What docs/production.md recommends, besides TLS, authentication and `bootstrap`.
+_NODE_ADVICE: Final = ("--async-fsync", "--clock-step-hold", "5m", "--reconnect-grace", "10s")
+_TOPIC_ADVICE: Final = {
+    "retention": "30d",
+    "max_attempts": 20,
+    "backoff_max_ms": "1h",
+    "protected": "true",
+}
+
+Job = dict[str, Any]
+
+
+class _Nodes(Cluster):
+    """A cluster whose nodes advertise proxies, and whose clocks can be disturbed."""
+
+    def __init__(
+        self, folder: Path, options: Sequence[str], pki: Pki | None, nursery: trio.Nursery
+    ):
+        super().__init__(folder, options, cables=CableProcess(), pki=pki)
+        #: By node: the proxies of its native, HTTP and Kafka ports.
+        self.proxies: dict[str, list[Proxy]] = {}
+        self._nursery = nursery
+        self._errors_ns = {name: [0, 0] for name in FOUNDERS}
+
+    def addresses(self, index: int) -> list[str]:
+        """Return the proxies' addresses for one of the three protocols."""
+        return [proxies[index].address for proxies in self.proxies.values()]
+
+    def disturb_clocks(self, name: str, *, ahead_s: float = 0, missed_s: float = 0) -> None:
+        """Step a node's system clock, or let its time since boot miss some time."""
+        errors_ns = self._errors_ns[name]
+        errors_ns[0] += round(ahead_s * 1e9)
+        errors_ns[1] += round(missed_s * 1e9)
+        file = os.open(self._directory / f"{name}.clocks", os.O_WRONLY | os.O_CREAT)
+        os.write(file, struct.pack("qq", *errors_ns))
+        os.close(file)
+
+    async def start(self, *names: str) -> None:
+        for name in names:
+            for proxy in self.proxies[name]:
+                await proxy.start()
+        await super().start(*names)
+
+    async def kill(self, *names: str) -> None:
+        """Kill nodes together with their proxies, as when their machines fail."""
+        await super().kill(*names)
+        for name in names:
+            for proxy in self.proxies[name]:
+                proxy.stop()
+
+    def _node_options(self, node: ClusterNode) -> tuple[str, ...]:
+        ports = int(node.process.address.rpartition(":")[2]), free_port(), free_port()
+        native, http, kafka = self.proxies[node.name] = [Proxy(self._nursery, one) for one in ports]
+        self.disturb_clocks(node.name)
+        path = os.pathsep.join([str(_HERE / "clocks"), os.environ.get("PYTHONPATH", "")])
+        errors = self._directory / f"{node.name}.clocks"
+        node.process.wrapper = "env", f"PYTHONPATH={path}", f"CLOCK_ERRORS={errors}"
+        return (
+            *super()._node_options(node),
+            *("--advertise", native.address),
+            *("--http", f"127.0.0.1:{http.target}"),
+            *("--kafka-listen", f"127.0.0.1:{kafka.target}", "--kafka-advertise", kafka.address),
+        )
+
+
+class Site:
+    """Publishes jobs for all consumers, and reads which have started."""
+
+    def __init__(self, folder: Path, nodes: _Nodes, db: Client, producer: trio.Process) -> None:
+        self.nodes = nodes
+        self.db = db
+        self._folder = folder
+        self._producer = producer
+
+    async def publish(self, jobs: list[Job]) -> None:
+        """Give each consumer the same jobs."""
+        assert self._producer.stdin is not None
+        assert self._producer.stdout is not None
+        await self._producer.stdin.send_all(json.dumps(jobs).encode() + b"\n")
+        for topic in _OWN_TOPICS:
+            for job in jobs:
+                await self.db.publish(topic, json=job, message_id=job["id"], at=job["due_ms"])
+        assert await self._producer.stdout.receive_some(), "the producer has failed; see its log"
+
+    def open_gate(self, name: str) -> None:
+        """Let the jobs with this gate end."""
+        (self._folder / name).touch()
+
+    def starts(self) -> dict[tuple[str, str], list[int]]:
+        """Return the times at which each consumer has started each job."""
+        found: dict[tuple[str, str], list[int]] = {}
+        for line in (self._folder / "starts").read_text().splitlines():
+            consumer, job, at_ms = line.split()
+            found.setdefault((consumer, job), []).append(int(at_ms))
+        return found
+
+
+@asynccontextmanager
+async def running_site(folder: Path, *, is_recommended: bool) -> AsyncIterator[Site]:
+    """Start everything, with the defaults or with the settings of the production checklist."""
+    await trio.Path(folder).mkdir(parents=True)
+    (folder / "starts").touch()
+    package = await build(folder / "built") / "src/index.js"
+    pki = Pki(folder / "pki") if is_recommended else None
+    async with trio.open_nursery() as nursery, AsyncExitStack() as stack:
+        receiver = LoopbackReceiver(nursery)
+        receiver.respond = lambda call: _run_job(folder, call)
+        await receiver.start()
+        options = (*receiver.flags, *(_NODE_ADVICE if is_recommended else ()))
+        nodes = _Nodes(folder, options, pki, nursery)
+        stack.callback(nursery.cancel_scope.cancel)
+        await stack.enter_async_context(nodes.running())
+        for node in nodes.nodes.values():
+            node.process.options += ("--bootstrap", "never") if is_recommended else ()
+        db = await stack.enter_async_context(
+            connect(",".join(nodes.addresses(0)), timeout=60, **nodes.credentials)
+        )
+        for topic in _OWN_TOPICS:
+            await db.create_topic(topic, 3, **_TOPIC_ADVICE if is_recommended else {})
+        await db.webhooks.create("webhook", "g", receiver.origin, timeout="10m")
+        processes = [
+            await stack.enter_async_context(_process(folder, name, command, nodes))
+            for name, command in _commands(package).items()
+        ]
+        yield Site(folder, nodes, db, producer=processes[0])
+
+
+def _commands(package: Path) -> dict[str, list[str]]:
+    python = [sys.executable, "-m"]
+    return {
+        "producer": [*python, "producer"],
+        "python": [*python, "python_worker"],
+        "typescript": ["node", str(_HERE / "programs/worker.mjs"), str(package)],
+        "celery": [*python, "celery", "-A", "celery_site", "worker", "-P", "threads", "-c", "16"],
+        "django": [*python, "django", "chronos_worker", "--concurrency", "16"],
+        "kafka": [*python, "kafka_consumer"],
+    }
+
+
+@asynccontextmanager
+async def _process(
+    folder: Path, name: str, command: list[str], nodes: _Nodes
+) -> AsyncIterator[trio.Process]:
+    scheme = "https" if nodes.pki else "http"
+    settings = {
+        "servers": ",".join(nodes.addresses(0)),
+        "urls": ",".join(f"{scheme}://{address}" for address in nodes.addresses(1)),
+        "kafka": ",".join(nodes.addresses(2)),
+        "ca": nodes.pki and nodes.pki.ca,
+        "token": nodes.pki and nodes.pki.token,
+    }
+    environment = os.environ | {
+        "OUTAGES": json.dumps(settings),
+        "PYTHONPATH": os.pathsep.join([str(_HERE / "programs"), os.environ.get("PYTHONPATH", "")]),
+        "DJANGO_SETTINGS_MODULE": "django_settings",
+    }
+    with (folder / f"{name}.log").open("wb") as log:
+        process = await trio.lowlevel.open_process(
+            command,
+            cwd=folder,
+            env=environment,
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE if name == "producer" else log,
+            stderr=log,
+        )
+    try:
+        yield process
+    finally:
+        process.kill()
+        with trio.CancelScope(shield=True):
+            await process.wait()
+
+
+async def _run_job(folder: Path, call: Call) -> int:
+    """Do for the webhook what `programs/jobs.py` does."""
+    job = json.loads(call.body)
+    with (folder / "starts").open("a") as starts:
+        starts.write(f"webhook {job['id']} {now_ms()}\n")
+    while job["gate"] and not (folder / job["gate"]).exists():  # noqa: ASYNC110
+        await trio.sleep(0.1)
+    return 204
