@@ -174,9 +174,24 @@ describe("a worker", { concurrency: true }, () => {
     const { state, handler } = abortable();
     db.worker(topic, "g", handler, quiet);
     await until(() => state.calls);
-    cable.cut();
+    cable.state = "silent";
     assert.equal(await until(() => state.codes[0]), "lease_lost");
     cable.state = "up";
+  });
+
+  it("lets a call go on while its connections are refused", async (t) => {
+    const { topic } = await setUp(t, { settings: { ack_timeout_ms: LEASE_MS } });
+    const cable = await Cable.lay();
+    const db = await client(t, cable.url);
+    await db.publish(topic, { id: "a", json: 1 });
+    const { state, handler } = abortable();
+    db.worker(topic, "g", handler, quiet);
+    await until(() => state.calls);
+    cable.cut();
+    await sleep(LEASE_MS + 1000);
+    assert.deepEqual(state.codes, []);
+    cable.state = "up";
+    assert.equal(await until(() => state.codes[0]), "lease_lost");
   });
 
   it("aborts a call whose lease the node has ended", async (t) => {

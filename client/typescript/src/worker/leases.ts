@@ -125,7 +125,8 @@ export class Leases {
       if (isRetryable(error)) {
         const retryAt = sentAt + Math.min(ms / 20, TICK_MS_MAX);
         // While the nodes refuse connections or report no leader, no other worker gets the event.
-        const isOutage = error.details.sent === false || error.status !== undefined;
+        // A TCP proxy refuses by hanging up. Only silence suggests that this worker is the one cut off.
+        const isOutage = error.code === "connection_lost" || error.status !== undefined;
         for (const lease of leases) {
           lease.renewAt = Math.min(lease.renewAt, retryAt);
           if (isOutage) lease.excusedUntil = performance.now() + Math.max(ms, ATTEMPT_MS);
