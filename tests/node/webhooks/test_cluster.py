@@ -110,3 +110,21 @@ async def test_webhooks_wait_for_the_upgrade(clock):
     async with hooked_cluster(clock, level=1) as (_, db, _):
         with pytest.raises(Conflict, match="upgrade"):
             await db.webhooks.create("t", "g", URL)
+
+
+@pytest.mark.parametrize("seed", range(2))
+async def test_an_ack_waits_for_a_broken_link(clock, seed):
+    async with hooked_cluster(clock, seed) as (nodes, db, net):
+        controller = await nodes.raft_leader()
+        sender, *others = (await nodes.wait_for_leaders()).leaders
+        far = next(name for name in others if name != controller.name)
+        net.receiver.respond = after(1)
+        await db.webhooks.create("t", "g", URL, backoff=0)
+        await publish(db, 6)
+        await trio.sleep(0.5)
+        nodes.hosts.isolate(sender, [far])
+        await trio.sleep(20)
+        nodes.hosts.heal()
+        await trio.sleep(10)
+        assert (await db.group("t", "g")).lag == 0
+        assert len(net.receiver.calls) == 6

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 from collections import defaultdict
 from typing import Final, NamedTuple
 
@@ -16,7 +17,7 @@ from chronosdb.wire.errors import ChronosError
 
 logger = logging.getLogger(__name__)
 
-#: Long enough for a failover. After it, the lease expires and the event is delivered again.
+#: How long an extension is retried. An ack or a nack is retried for as long as the sender runs.
 _RETRY_S: Final = 10.0
 #: Well within the grace period of a new leader, which learns of a lease by its renewal.
 _RENEWAL_S_MAX: Final = 1.5
@@ -45,6 +46,8 @@ class Leases:
         self._nursery = nursery
         self._on_settled = on_settled
         self._held = set[tuple[int, Lease]]()
+        #: The events whose acks are on their way.
+        self._acking = set[tuple[int, int, int]]()
         self._holds_some = Signal()
         self._lease_ms = 0
         #: Invariant: each queue has a task that empties it.
@@ -60,7 +63,13 @@ class Leases:
     def settle(self, partition: int, lease: Lease, settlement: Settlement) -> None:
         """Ack or nack a lease in the background."""
         self._held.discard((partition, lease))
+        if settlement.verdict == "ack":
+            self._acking.add(_event(partition, lease))
         self._queue(partition, lease, settlement)
+
+    def is_acking(self, partition: int, lease: Lease) -> bool:
+        """Tell whether a delivery repeats an event whose ack has not reached its leader yet."""
+        return _event(partition, lease) in self._acking
 
     async def _keep_alive(self) -> None:
         while True:
@@ -84,12 +93,15 @@ class Leases:
         while batch := queue[:MAX_PULL_EVENTS]:
             del queue[:MAX_PULL_EVENTS]
             await self._send(SettleLeases(*self._group, partition, batch, **settlement._asdict()))
+            if settlement.verdict == "ack":
+                self._acking.difference_update(_event(partition, lease) for lease in batch)
             self.unsettled -= len(batch)
             self._on_settled.set()
         del self._queues[partition, settlement]
 
     async def _send(self, request: SettleLeases) -> None:
-        backoff, give_up_s = Backoff(0.02, 0.5), trio.current_time() + _RETRY_S
+        backoff = Backoff(0.02, 0.5)
+        give_up_s = trio.current_time() + _RETRY_S if request.verdict == "extend" else math.inf
         while True:
             try:
                 await self._session.settle_leases(request)
@@ -104,3 +116,8 @@ class Leases:
                     error,
                 )
             return
+
+
+def _event(partition: int, lease: Lease) -> tuple[int, int, int]:
+    """Return what all leases of one event have in common."""
+    return partition, lease.position, lease.since_ms

@@ -208,6 +208,8 @@ class WebhookSender:
         events = []
         for frame in await self._session.pull(request, self._room, self._note_missed):
             for event in deliveries(frame):
+                if self._leases.is_acking(event.partition, event.lease):
+                    continue  # That ack ends this lease too.
                 self._leases.hold(event.partition, event.lease, frame.lease_ms)
                 events.append(event)
         return events
