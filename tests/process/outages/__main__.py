@@ -15,7 +15,7 @@ import trio
 
 from chronosdb.client import ChronosError
 from tests.process.harness import now_ms
-from tests.process.outages.faults import FAULTS, Fault
+from tests.process.outages.faults import AFTER_LOST_LEASE, FAULTS, Fault
 from tests.process.outages.stage import CONSUMERS, Job, Site, running_site
 
 _SETTINGS: Final = ("defaults", "recommended")
@@ -39,6 +39,7 @@ class _Round:
             {} if is_recommended else self._fault.repeats_by_default
         )
         self._jobs: list[Job] = []
+        self._lost_leases = site.lost_leases()
 
     async def play(self) -> None:
         site = self._site
@@ -60,6 +61,8 @@ class _Round:
     def report(self) -> Iterator[str]:
         """Judge the starts, and describe the repeats that are permitted."""
         starts = self._site.starts()
+        if self._site.lost_leases() > self._lost_leases:
+            self._repeats |= AFTER_LOST_LEASE
         for consumer in CONSUMERS:
             times = [(job, starts.get((consumer, job["id"]), [])) for job in self._jobs]
             if early := [job["id"] for job, own in times if own and own[0] < job["due_ms"]]:

@@ -15,6 +15,8 @@ _WORKERS: Final = ("python", "celery", "django")
 #: A Kafka consumer repeats whatever it has not committed when its group is formed again.
 _KAFKA: Final = {"kafka": "its group was formed again"}
 _SENDER: Final = {"webhook": "the node that made the call was lost"}
+#: This is permitted in any round in which a node has lost its lease, as on an overloaded machine.
+AFTER_LOST_LEASE: Final = {"webhook": "the node that made the call lost its lease"}
 
 
 class Fault(NamedTuple):

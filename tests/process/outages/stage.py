@@ -112,6 +112,11 @@ class Site:
                 await self.db.publish(topic, json=job, message_id=job["id"], at=job["due_ms"])
         assert await self._producer.stdout.receive_some(), "the producer has failed; see its log"
 
+    def lost_leases(self) -> int:
+        """Count how often a node has lost its lease to lead."""
+        logs = (node.process.log.read_text() for node in self.nodes.nodes.values())
+        return sum(log.count("has lost its lease") for log in logs)
+
     def open_gate(self, name: str) -> None:
         """Let the jobs with this gate end."""
         (self._folder / name).touch()
