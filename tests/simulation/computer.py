@@ -127,6 +127,7 @@ class Computer(Machine):
 
         async def run() -> None:
             with scope:
+                await trio.lowlevel.checkpoint_if_cancelled()  # The process may have ended already.
                 results.append(await work())
             del self._calls[scope]
             ended.set()
