@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import datetime as dt
 from dataclasses import dataclass
+from functools import lru_cache
 from typing import Any, Final, Self
 
 from kombu.utils import json
@@ -110,10 +111,15 @@ class Envelope:
         """The task's ETA, rounded up. None if it has none, or one that the worker must judge."""
         if self.task_id is None or not isinstance(text := self.headers.get("eta"), str):
             return None
-        try:
-            eta = dt.datetime.fromisoformat(text)
-        except ValueError:
-            return None
-        # Celery's worker reads a naive ETA as UTC, whatever the application's time zone.
-        due_ms = -((_EPOCH - eta.replace(tzinfo=eta.tzinfo or dt.UTC)) // _MILLISECOND)
-        return due_ms if due_ms >= _PLAUSIBLE_MS else None
+        return _due_ms(text)
+
+
+@lru_cache(maxsize=16)  # One send asks several times.
+def _due_ms(text: str) -> int | None:
+    try:
+        eta = dt.datetime.fromisoformat(text)
+    except ValueError:
+        return None
+    # Celery's worker reads a naive ETA as UTC, whatever the application's time zone.
+    due_ms = -((_EPOCH - eta.replace(tzinfo=eta.tzinfo or dt.UTC)) // _MILLISECOND)
+    return due_ms if due_ms >= _PLAUSIBLE_MS else None

@@ -41,14 +41,15 @@ def store_at_once(
         AuthError: the user may not change the topic, or read those of the `bands`.
     """
     identity = _identity(envelope, replaces_any=replaces_any)
+    name = identity.first_id
     # An earlier attempt of this send may have found the ids taken.
-    absent = {(topic, send_id), *product(bands, (identity.first_id, identity.second_id))}
-    absent.discard((topic, identity.first_id))
+    absent = {(topic, send_id), *product(bands, (name, identity.second_id))}
+    absent.discard((topic, name))
     guard = Guard(identity.rival_headers if envelope.is_schedule else None, sorted(absent))
     try:
         db.publish(
             topic,
-            message_id=identity.first_id,
+            message_id=name,
             replace=True,
             idempotency_key=send_id,
             guard=guard,
