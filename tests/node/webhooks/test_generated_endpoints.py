@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from chronosdb.node.frontends.webhooks import patience
-from tests.node.webhooks.endpoints import TIMEOUT_S, TOKEN, Site, all_kinds
+from tests.node.webhooks.endpoints import TIMEOUT_S, TOKEN, Kind, Site, all_kinds
 from tests.support.soak import soak_after
 from tests.support.webhooks import ADDRESS, URL, hooked, letters, publish
 
@@ -77,4 +77,17 @@ async def test_good_events_arrive_and_bad_ones_die(clock, monkeypatch, kind):
         assert good <= set(site.finished)
         assert None not in site.finished
         assert max(map(site.posted.count, bad), default=0) <= CALLS_MAX
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.parametrize("gateway", ["403", "405", "drops", "answers"])
+async def test_a_lone_event_outlasts_thirty_timeouts_behind_a_gateway_for_post(db, net, gateway):
+    async with trio.open_nursery() as nursery:
+        site = Site(Kind("many", "takes", "method", gateway, "node", "outage_hangs", ""), nursery)
+        net.servers[ADDRESS] = site.serve
+        await db.webhooks.create("t", "g", URL, timeout=TIMEOUT_S, max_attempts=1)
+        nursery.start_soon(site.be_away, 29 * TIMEOUT_S)
+        await publish(db, 1)
+        await trio.sleep(60 * TIMEOUT_S)
+        assert site.finished == ["e0"]
         nursery.cancel_scope.cancel()
