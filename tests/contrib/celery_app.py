@@ -89,7 +89,7 @@ def transactional(task, way: str) -> None:
     if task.request.retries:
         note("retry")
         return
-    with closing(sqlite3.connect("shop.db")) as sql, sql, through_outbox(sql):
+    with closing(sqlite3.connect(f"{way}.db")) as sql, sql, through_outbox(sql):
         outbox.create_table(sql)
         record.delay("rolled back")
         if way == "retry":

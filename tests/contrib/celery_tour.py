@@ -31,8 +31,9 @@ def until(condition):
     return found
 
 
-def wait_for(label):
-    until(lambda: f'"{label}"' in Path("runs").read_text())
+def wait_for(label, runs=1):
+    """Wait for a task's runs. Its result may not tell: Celery can store RETRY after a quick SUCCESS."""
+    until(lambda: Path("runs").read_text().count(f'"{label}"') >= runs)
 
 
 def result_of(result):
@@ -46,8 +47,8 @@ def replacing(_db, _topic):
 
 
 def retries_keep_their_key(db, topic):
-    result = tasks["flaky"].apply_async(["flaky", 0.05], headers={"chronos_key": "ann"})
-    assert result_of(result) == 2
+    tasks["flaky"].apply_async(["flaky", 0.05], headers={"chronos_key": "ann"})
+    wait_for("flaky", 3)
     assert len(list(db.replay(topic, key="ann"))) == 3
 
 
@@ -84,7 +85,8 @@ def transactions(db, _topic):
 
 def continuations(_db, _topic):
     for way in ("retry", "task", "chain", "group", "chord", "nested"):
-        result_of(tasks["transactional"].delay(way))
+        tasks["transactional"].delay(way)
+        wait_for(way)
     tasks["broken"].apply_async(link_error=tasks["refund"].s())
     wait_for("refund")
 
