@@ -89,6 +89,16 @@ def test_members_that_each_handle_one_event_and_leave_starve_no_key():
     assert handled == [b"a", b"b", b"c"] * 2
 
 
+def test_a_take_that_is_undone_gives_the_same_event_again_while_turns_are_owed():
+    queue = filled([b"a", b"b"])
+    queue.take(1, 2, 2, 0, buffered=True)
+    queue.release(1, 0)
+    for _ in range(3):
+        grants = queue.take(2, 1, 2, 0)
+        assert positions(grants) == [0]
+        queue.undo_take(grants, 0, 0)
+
+
 def withholding(keys, *runs):
     queue = FairQueue(RetryPolicy(), Cursor(0))
     queue.withhold(RunSet(runs), 0)

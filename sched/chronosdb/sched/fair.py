@@ -419,10 +419,11 @@ class FairQueue(LookAheadQueue):
         if key and self.limiter is not None:
             self.limiter.send(start, key)
         self._last_turn += 1
-        if len(self._turn_numbers) < OWNERS_MAX:
-            self._turn_numbers[start] = self._last_turn
-        if self._owed:
-            self._owed.pop(key, None)
+        # An owed turn keeps its number. After `undo_take`, the same event must come first again,
+        # because that is the one which the caller is reading from disk.
+        number = self._owed.pop(key, self._last_turn)
+        if len(self._turn_numbers) < OWNERS_MAX or number != self._last_turn:
+            self._turn_numbers[start] = number
         if self._passed:
             self._passed.pop(key, None)
         self._turns.pop(key, None)
