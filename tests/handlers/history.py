@@ -19,6 +19,8 @@ class Life:
     was_killed: bool = False
     #: The periods in which it did not run.
     stalls: list[tuple[float, float]] = field(default_factory=list)
+    #: When it sent something to a node.
+    sent_s: list[float] = field(default_factory=list)
     #: The exception that ended it.
     error: BaseException | None = None
 

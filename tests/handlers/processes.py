@@ -28,6 +28,7 @@ class DelayedStream(anyio.abc.ByteStream):
     def __init__(self, stream, latency_s):
         self._stream = stream
         self._latency_s = latency_s
+        self.sent_s = []
         self._sender, self._in_transit = trio.open_memory_channel(inf)
 
     async def carry(self):
@@ -39,6 +40,7 @@ class DelayedStream(anyio.abc.ByteStream):
 
     async def send(self, item):
         await trio.lowlevel.checkpoint()
+        self.sent_s.append(trio.current_time())
         with suppress(trio.ClosedResourceError):
             self._sender.send_nowait((trio.current_time() + self._latency_s, item))
 
@@ -134,6 +136,7 @@ class WorkerProcess:
 
     async def _dial(self, host, port):
         stream = await self._world.dial(host, port, self.life.plan.latency_s)
+        stream.sent_s = self.life.sent_s
         self._streams.append(stream)
         return stream
 

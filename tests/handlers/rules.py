@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import Counter, defaultdict
 from itertools import combinations, pairwise
 from math import inf
@@ -204,13 +205,20 @@ class Judge:
         for life in self.history.lives:
             for stall in life.stalls:
                 # A worker keeps the events that it was about to start.
-                has_just_arrived = 0 <= stall[0] - self.history.stored_s[job] <= _TRANSIT_S
-                is_announced = has_just_arrived or self.was_fast(life, stall[0])
-                if is_announced and _overlap([stall], from_s, time_s):
+                is_earlier = self.history.stored_s[job] <= stall[0]
+                was_asking = is_earlier and self.was_asking(life, stall[0])
+                if _overlap([stall], from_s, time_s) and (
+                    was_asking or self.was_fast(life, stall[0])
+                ):
                     return inf
         if _overlap(self.stalls, from_s, time_s):
             return 2 * self.program.ack_timeout_s
         return _MOVE_S + 0.5 * self.is_disturbed(from_s - 1, time_s)
+
+    def was_asking(self, life, time_s):
+        """Tell whether a worker was in the middle of an exchange with a node, such as a claim."""
+        first = bisect_left(life.sent_s, time_s - 2 * life.plan.latency_s - 0.001)
+        return first < len(life.sent_s) and life.sent_s[first] <= time_s + 0.001
 
     def was_fast(self, life, time_s):
         """Tell whether a worker may have just announced the starts of several events at once."""

@@ -150,6 +150,8 @@ def hanging_worker(mode=None):
 
 @pytest.mark.parametrize("entrance", ["client", "http"])
 async def test_status_names_a_silent_member_until_it_is_evicted(node, db, entrance):
+    await db.create_group("t", "g")
+    await db.update_group("t", "g", reconnect_grace_ms=30_000)
     await db.publish("t", b"")
     async with freezable(node, hanging_worker()) as process:
         process.stop()

@@ -23,6 +23,7 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
 
     The other events are given up, and so are all of them if the call is cancelled.
     """
+    asked_s = anyio.current_time()
     for chunk, start, stop in slices:
         chunk.claiming.update(range(start, stop))
     try:
@@ -39,7 +40,9 @@ async def claim(inbox: Inbox, slices: Sequence[Slice]) -> list[Slice]:
     for (chunk, start, stop), lost in zip(slices, refused, strict=True):
         inbox.settle([Slice(chunk, *run) for run in runs_of(lost)])
         indices = range(start, stop)
-        unwanted = [i for i in indices if inbox.closed or chunk.has_expired(i, now_s)]
+        # A response that is read this late, as after a freeze, no longer proves a lease.
+        is_void = inbox.closed or now_s - asked_s >= chunk.lease_s
+        unwanted = [i for i in indices if is_void or chunk.has_expired(i, now_s)]
         inbox.release(chunk, unwanted, "unstarted")
         kept = [i for i in indices if chunk.marks[i] == OPEN]
         granted += [Slice(chunk, *run) for run in runs_of(kept)]

@@ -300,6 +300,7 @@ class Consumers:
             if member.member == name and not member.is_polled
         ]
         for member in found:
+            member.is_evicted = True
             self.leave(member)
             member.end(f"the member was evicted from group {group!r}")
         return bool(found)

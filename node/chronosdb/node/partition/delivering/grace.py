@@ -230,7 +230,10 @@ class Grace:
         has_leases = absence is not None or self._queue.in_flight(member.id)
         if can_resume and has_leases and not orderly:
             earlier = absence.connections if absence else []
-            until_ms = self._host.monotonic_ms() + self._reconnect_ms()
+            wait_ms = self._reconnect_ms()
+            if member.is_evicted:
+                wait_ms = min(wait_ms, RECONNECT_MS)
+            until_ms = self._host.monotonic_ms() + wait_ms
             self._absent[member.entry] = _Absence([*earlier, member], until_ms)
             self._host.agenda.after(until_ms - self._host.monotonic_ms(), self._check_deadlines)
         else:
