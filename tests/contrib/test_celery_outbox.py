@@ -92,6 +92,20 @@ def test_a_task_for_an_exchange_reaches_every_bound_queue(
             assert event.json()["headers"]["argsrepr"] == "[2]"
 
 
+def test_a_burst_that_waited_past_its_time_is_still_one_task(sql, server, name, tmp_path):
+    with Celery(broker=f"chronos://{server}/{name}", set_as_current=False) as app:
+        for number in range(3):
+            with sql, through_outbox(sql):
+                app.send_task("remind", [number], countdown=1, task_id="own")
+    time.sleep(1.1)
+    assert relay_all(server, tmp_path) == []
+    with (
+        connect(server) as db,
+        db.consume(f"{name}.celery", group="celery", mode="shared") as tasks,
+    ):
+        assert tasks.receive(30).json()["headers"]["argsrepr"] == "[2]"
+
+
 def test_a_task_that_no_binding_matches_is_parked(sql, frozen, server, name, tmp_path):
     with Celery(broker=f"chronos://{frozen}/{name}", set_as_current=False) as app:
         app.conf.task_queues = [MAIL]

@@ -66,8 +66,11 @@ class CeleryTasks:
         for place in list(islice(self._recent, max(0, len(self._recent) - _RECENT_MAX))):
             del self._recent[place]
 
-    def add(self, tx: Transaction, topic: str, event: Event) -> bool:
-        """Publish an event if it is a task, and return whether it is."""
+    def add(self, tx: Transaction, topic: str, event: Event, sent_ms: int) -> bool:
+        """Publish an event if it is a task, and return whether it is.
+
+        The task replaces those that were waiting at `sent_ms`, even if they are overdue by now.
+        """
         if not (headers := _task_headers(event)):
             return False
         identity = _identity(event, headers)
@@ -85,7 +88,8 @@ class CeleryTasks:
             if name == identity.first_id and self._is_taken(topic, name):
                 name = str(event.meta["send_id"])
             replace = False
-        tx.publish_many(topic, [changed(without_header(event), message_id=name)], replace=replace)
+        task = changed(without_header(event), message_id=name)
+        tx.publish_many(topic, [task], replace=replace, called_ts=sent_ms)
         outline = {key: headers.get(key) for key in ("task", "id", "eta", "retries")}
         payload = json.dumps({"headers": outline}).encode()
         self._open.setdefault((topic, name), {})[event.key] = Event(payload=payload, key=event.key)

@@ -192,7 +192,7 @@ class Relay:
                 is_known = row.topic in self._created or row.topic in asked
                 if not is_known and create_topic(self._db, row.topic, event):
                     asked.add(row.topic)
-                if not self._tasks.add(tx, row.topic, event):
+                if not self._tasks.add(tx, row.topic, event, row.created_ms):
                     _add(tx, row, without_header(event))
         self._tasks.committed()
         self._created |= asked
