@@ -845,6 +845,7 @@ class Client:
         buffer_bytes: int = BUFFER_BYTES,
         max_stall: Duration = 0,
         slots: int | None = None,
+        reserves: bool = False,
     ) -> AsyncIterator[Subscription]:
         """Join a consumer group, and yield a `Subscription` that iterates over deliveries.
 
@@ -867,6 +868,8 @@ class Client:
             slots: How many events the application works on at once. A keyed, fair or rate-limited group
                 then sends it only what it can start soon. And whatever `max_stall` is, the events
                 that a frozen process has not started move to other members.
+            reserves: Whether the application prefetches with `poll(reserve=True)`. A key at its
+                `key_concurrency` then goes on without a prefetched event while another member is idle.
 
         Raises:
             InvalidArgument: an argument is invalid.
@@ -882,6 +885,7 @@ class Client:
             span_ms("max_stall", max_stall, MAX_DELAY_MS),
             *self._seams.process(),
             slots=0 if slots is None else check_count("slots", slots, 1, MAX_CREDITS),
+            reserves=bool(reserves),
         )
         runtime_s = None
         if max_runtime is not None:

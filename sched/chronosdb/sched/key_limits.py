@@ -43,7 +43,7 @@ class KeyLimiter:
         self._on_free = on_free
         # The keys of the leased events.
         self._keys: dict[int, bytes] = {}
-        # Invariant: these count each key's leases and reservations, and have no zeros.
+        # Invariant: these count each key's leases and reservations, except waived ones, and have no zeros.
         self._leases: dict[bytes, int] = {}
         self._reservations: dict[bytes, int] = {}
         # The unsettled event with which each key last started. Only that start can be refunded.
@@ -58,9 +58,9 @@ class KeyLimiter:
 
     def allows(self, key: bytes, now_ms: int) -> bool:
         """Tell whether a key may be sent an event."""
-        limit = self.limits.concurrency
-        has_slot = limit is None or self._leases.get(key, 0) < limit
-        return has_slot and self.pacer.allows(key, now_ms, self._reservations.get(key, 0))
+        return self._has_slot(key) and self.pacer.allows(
+            key, now_ms, self._reservations.get(key, 0)
+        )
 
     def hold(self, key: bytes, now_ms: int) -> None:
         """Hold a key that may not be sent an event now."""
@@ -83,17 +83,20 @@ class KeyLimiter:
         self.is_handed_over = False
         self.count(position, key)
         self.forget(position, key)
-        if self.limits.rate is not None:
-            self.unstarted[position] = True
-            _add(self._reservations, key, 1)
+        self.unstarted[position] = True
+        _add(self._reservations, key, 1)
 
     def may_start(self, position: int, now_ms: int) -> bool:
-        """Tell whether the rate allows an unstarted event to start."""
-        return not self.is_handed_over and self.pacer.allows(self._keys[position], now_ms)
+        """Tell whether its key's limits allow an unstarted event to start."""
+        key = self._keys[position]
+        has_slot = self.unstarted[position] or self._has_slot(key)
+        return has_slot and not self.is_handed_over and self.pacer.allows(key, now_ms)
 
     def start(self, position: int, now_ms: int) -> None:
         """Charge an unstarted event to its key's rate."""
         key = self._keys[position]
+        if not self.unstarted[position]:
+            _add(self._leases, key, 1)
         self.pacer.spend(key, now_ms)
         self._last_started[key] = position
         self._end_reservation(position, key)
@@ -110,9 +113,10 @@ class KeyLimiter:
             del self._last_started[key]
 
     def waive(self, positions: Iterable[int]) -> None:
-        """Let their keys go on without some events, which then start only if the rate allows it."""
+        """Let their keys go on without some events, which then start only within the limits."""
         for position in positions:
             if self.unstarted.get(position):
+                _add(self._leases, self._keys[position], -1)
                 self._end_reservation(position, self._keys[position])
                 self.unstarted[position] = False
 
@@ -120,8 +124,13 @@ class KeyLimiter:
         """Stop counting the leases on the events numbered `[start, stop)`."""
         for position in within(self._keys, start, stop):
             key = self._keys.pop(position)
-            _add(self._leases, key, -1)
+            if self.unstarted.get(position, True):
+                _add(self._leases, key, -1)
             self._end_reservation(position, key)
+
+    def _has_slot(self, key: bytes) -> bool:
+        limit = self.limits.concurrency
+        return limit is None or self._leases.get(key, 0) < limit
 
     def _end_reservation(self, position: int, key: bytes) -> None:
         if self.unstarted.pop(position, False):

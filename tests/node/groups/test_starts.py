@@ -41,6 +41,24 @@ async def test_a_rate_counts_starts_and_not_deliveries(db):
         assert await events.receive(0.2) is not None
 
 
+@pytest.mark.parametrize("limit", [{"key_concurrency": 1}, {"key_rate": 0.01}], ids=str)
+async def test_a_key_goes_on_without_a_prefetched_event_and_keeps_its_limit(db, limit):
+    await limited(db, **limit)
+    for name in "12":
+        await db.publish("t", b"", message_id=name, key=b"a")
+    async with db.consume("t", group="g", mode="fair", credits=1, reserves=True) as busy:
+        await trio.sleep(1)
+        [prefetched] = await busy.poll(1, reserve=True)
+        async with db.consume("t", group="g", mode="fair") as idle:
+            running = await idle.receive(1)
+            assert running.message_id == "2"
+            assert not await prefetched.start()
+            busy.close()
+            assert await idle.receive(1) is None
+            await running.ack()
+            assert (await idle.receive(101)).message_id == "1"
+
+
 async def test_a_rate_outlasts_an_orderly_restart(node, db):
     await limited(db, key_rate=0.01)
     await db.publish_many("t", [Event(payload=b"", key=b"a" * 40)] * 3)

@@ -46,6 +46,7 @@ class SubscriptionOptions:
     host: str = ""
     pid: int = 0
     slots: int = 0
+    reserves: bool = False
 
 
 class Source(NamedTuple):
@@ -134,6 +135,7 @@ class Attachment:
                 resumes=True,
                 holds_nothing=holds_nothing,
                 slots=options.slots,
+                reserves=options.reserves,
             )
         )
 

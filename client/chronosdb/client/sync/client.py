@@ -431,6 +431,7 @@ class SyncClient(SyncWrapper[Client]):
         buffer_bytes: int = BUFFER_BYTES,
         max_stall: Duration = 0,
         slots: int | None = None,
+        reserves: bool = False,
     ) -> Iterator[SyncSubscription]:
         """Join a consumer group and yield an iterator of deliveries; see `Client.consume`."""
         subscription = self._wrapped.consume(
@@ -443,6 +444,7 @@ class SyncClient(SyncWrapper[Client]):
             buffer_bytes=buffer_bytes,
             max_stall=max_stall,
             slots=slots,
+            reserves=reserves,
         )
         with self._bridge.enter(subscription) as events:
             yield SyncSubscription(self._bridge, events)

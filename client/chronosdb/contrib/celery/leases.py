@@ -63,6 +63,7 @@ class Feed:
                 max_runtime=_MAX_RUNTIME,
                 max_stall=_MAX_STALL,
                 slots=slots,
+                reserves=self.reserves,
             )
         )
 

@@ -83,6 +83,8 @@ class Subscribe(Request[Done], frozen=True, array_like=True, tag=30):
     resumes: bool = False
     holds_nothing: bool = False
     slots: Credits | None = None
+    #: It prefetches events, and is then asked to claim those whose keys have any limit.
+    reserves: bool = False
 
 
 class Unsubscribe(Request[Done], frozen=True, array_like=True, tag=31):

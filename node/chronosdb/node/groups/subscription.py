@@ -84,6 +84,7 @@ class Subscription(Member):
         self.ack_timeout_ms = 0
         self._on_ack_timeout = on_ack_timeout
         self.slots = _slots(request)
+        self.reserves = request.reserves
         #: None unless the client announces its starts.
         self._unstarted = Unstarted(member_id, self._groups) if request.slots else None
         #: Whether the client has yet to confirm that events were taken back.

@@ -198,13 +198,15 @@ class Group:
         """Return the suspicion level of each event that a member is sent, or b"" if all are 0.
 
         A key's rate counts starts, so its events must be claimed as suspects are. Other members
-        cannot do that, or start their events at once, and so are charged now.
+        cannot do that, or start their events at once, and so are charged now. A member that
+        reserves events cannot hand them back, so it claims them under any limit.
         """
         positions = frame.positions.cast("q")
         levels = bytes(map(self.queue.suspects.level, positions)) if member.cooperative else b""
         if self.limiter is None:
             return levels if any(levels) else b""
-        if member.cooperative and not member.is_polled:
+        needs_claim = self.limiter.limits.rate is not None or member.reserves
+        if needs_claim and member.cooperative and not member.is_polled:
             levels = bytes(map(max, levels, map(self.limiter.unstarted.__contains__, positions)))
         else:
             now_ms = self.host.clock_ms()

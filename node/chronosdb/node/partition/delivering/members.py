@@ -43,6 +43,8 @@ class Member(Protocol):
     entry: int = LEGACY
     #: The monotonic time at which it joined, if it had no events then.
     empty_at_ms: float = -math.inf
+    #: Whether its application prefetches events, which it then cannot hand back.
+    reserves: bool = False
     #: Whether an operator has disconnected it, so that nobody expects it back.
     is_evicted: bool = False
     #: None if it may be sent as many events as it has credits, in any group.
