@@ -195,14 +195,10 @@ class Rules:
 
     async def _transact(self, block, effect):
         has_warned = await commit(block, effect)
-        content = effect.content
-        old = self.model.holder(self.model.home(content.id, content.key), content.id)
         answer = self.model.transact(effect)
         if effect.verb == "publish" and answer not in {None, "conflict", "invalid"}:
             is_dropped = answer in {"duplicate fired", "duplicate cancelled"}
-            has_same_time = bool(old and content.at and old.content.at == content.at)
-            allowed = {is_dropped, is_dropped or (answer == "stored" and has_same_time)}
-            expect("warning of a dropped publish", has_warned, allowed)
+            expect("warning of a dropped publish", has_warned, is_dropped)
         if self.world.cluster:
             await eventually(audit.stored, self.world, self.model)
 

@@ -260,3 +260,21 @@ async def test_a_publish_after_the_cancel_of_its_id_is_reported(autojump_clock, 
                 tx.publish("out", "x", message_id="timer", after=60)
         [warning] = [one for one in caplog.records if one.name == "chronosdb.transaction"]
         assert "'timer' to 'out', which stores nothing" in warning.getMessage()
+
+
+@pytest.mark.parametrize(("payload", "is_dropped"), [("x", True), ("y", False)])
+async def test_a_free_id_is_reported_only_with_the_ended_events_content(
+    autojump_clock, caplog, payload, is_dropped
+):
+    async with stage(autojump_clock, out={"partitions": 3, "dedup_window_ms": 60_000}) as (
+        _,
+        db,
+        _,
+    ):
+        at = dt.datetime.fromtimestamp(START_MS / 1000 + 100, dt.UTC)
+        await db.publish("out", "x", message_id="timer", at=at)
+        await trio.sleep(110)
+        async with db.transaction() as tx:
+            tx.publish("out", payload, message_id="timer", at=at)
+        assert await stored(db) == ([b"x"] if is_dropped else [b"x", b"y"])
+        assert ("stores nothing" in caplog.text) == is_dropped

@@ -25,6 +25,7 @@ from chronosdb.node.broker.router import SEARCH
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.node.partition.partition import Partition
 from chronosdb.node.partition.stored.page import Page
+from chronosdb.node.partition.writing.staging import Existing
 from chronosdb.node.peers.fanout import Fanout
 from chronosdb.node.peers.fanout_messages import EventsFound, FindEvents
 from chronosdb.raft import TopicInfo
@@ -115,16 +116,17 @@ class Locator:
         batch, ids = effects.batch, effects.batch.ids()
         rows = [i for i, verb in enumerate(effects.verbs) if verb == Verb.PUBLISH]
         found = await self._at_home(topic, batch, rows, set())
+        # Only these few rows are worth sending with their payloads.
+        whole, rows = effects.unpacked()[0].batch, sorted(found.ended)
+        compared = await self._at_home(topic, whole, rows, set(), is_whole=True)
         known, cancelled, dropped = {i for i, _ in found.places}, set[bytes](), []
         for i, verb in enumerate(effects.verbs):
             if verb == Verb.CANCEL:
                 cancelled.add(ids[i])
-            elif i in found.ended or (i in known and ids[i] in cancelled):
+            elif i in compared.ended or (i in known and ids[i] in cancelled):
                 dropped.append(ids[i])
-        if found.unknown:
-            self._warn(
-                topic, found.unknown, "a publish that repeats an ended event is not reported"
-            )
+        if unknown := found.unknown or compared.unknown:
+            self._warn(topic, unknown, "a publish that repeats an ended event is not reported")
         return dropped
 
     async def known_at_home(self, topic: TopicInfo, batch: EventBatch, rows: list[int]) -> set[int]:
@@ -139,10 +141,16 @@ class Locator:
         return {row for row, _ in found.places}
 
     async def _at_home(
-        self, topic: TopicInfo, batch: EventBatch, rows: list[int], silent: set[str]
+        self,
+        topic: TopicInfo,
+        batch: EventBatch,
+        rows: list[int],
+        silent: set[str],
+        *,
+        is_whole: bool = False,
     ) -> _Found:
         homes = {partition_for(batch.key(i), batch.message_id(i), topic.partitions) for i in rows}
-        return await self._find(topic, homes, batch, rows, silent, at_home=True)
+        return await self._find(topic, homes, batch, rows, silent, at_home=True, is_whole=is_whole)
 
     async def _elsewhere(
         self, topic: TopicInfo, batch: EventBatch, rows: list[int], silent: set[str]
@@ -161,6 +169,7 @@ class Locator:
         silent: set[str],
         *,
         at_home: bool,
+        is_whole: bool = False,
     ) -> _Found:
         """Search some partitions. `silent` collects the nodes that failed, which are not asked again."""
         if not rows:
@@ -171,11 +180,11 @@ class Locator:
             with suppress(ChronosError):
                 await self._broker.ensure_open(topic.name, index)
                 by_leader[router.leader(topic.name, index)].append(index)
-        wanted = _bare(batch, rows).blob
+        wanted = (batch.select(rows) if is_whole else _bare(batch, rows)).blob
         found, ended, taken = list[tuple[int, int]](), set[int](), set[int]()
 
         async def ask(node: str, led: list[int]) -> None:
-            request = FindEvents(topic.name, topic.partitions, led, wanted, at_home)
+            request = FindEvents(topic.name, topic.partitions, led, wanted, at_home, is_whole)
             try:
                 if node == self._fanout.me:  # The short timeout is for nodes that may be gone.
                     response = await self._fanout.request(node, request, EventsFound)
@@ -213,14 +222,15 @@ class Locator:
                 for i, at in zip(rows, known, strict=True)
                 if at is not None and leader.may_show(at)
             }
-            stored = await _keys_and_times(leader, list(offsets.values()))
-            for (i, at), (key, due_ms) in zip(offsets.items(), stored, strict=True):
-                if key == keys[i]:
+            stored = await _compared(leader, batch, offsets)
+            for (i, at), existing in zip(offsets.items(), stored, strict=True):
+                if existing.key == keys[i]:
                     found.places.append((i, index))
-                    is_repeat = leader.is_id_reserved(at) or due_ms == batch.due[i]
+                    is_same = existing.same_due and (existing.same_content or not request.is_whole)
+                    is_repeat = is_same or leader.is_id_reserved(at)
                     if is_repeat and at not in leader.timers.pending:
                         found.ended.append(i)
-                elif key and keys[i] and at in leader.timers.pending:
+                elif existing.key and keys[i] and at in leader.timers.pending:
                     found.taken.append(i)
             await trio.lowlevel.checkpoint()
         return found
@@ -242,14 +252,14 @@ def _bare(batch: EventBatch, rows: Iterable[int]) -> EventBatch:
     return EventBatch(encode_batch(bare))
 
 
-async def _keys_and_times(
-    partition: Partition, offsets: list[int]
-) -> list[tuple[bytes | None, int]]:
-    """Read the key of each event, and the due time that it was published with."""
-    found: list[tuple[bytes | None, int]] = []
+async def _compared(
+    partition: Partition, batch: EventBatch, offsets: dict[int, int]
+) -> list[Existing]:
+    """Compare some rows of a batch with the stored events at their offsets."""
+    rows, found = iter(offsets), list[Existing]()
 
     def collect(_first: int, page: Page) -> None:
-        found.extend((page.batch.key(i), page.batch.due[i]) for i in range(page.batch.count))
+        found.extend(Existing.of(batch, next(rows), page.batch, j) for j in range(page.batch.count))
 
-    await partition.events.visit(np.array(offsets, np.int64), collect)
+    await partition.events.visit(np.array(list(offsets.values()), np.int64), collect)
     return found

@@ -266,6 +266,8 @@ class FindEvents(m.Call[EventsFound], frozen=True, array_like=True, tag=238):
     partitions: Partitions
     batch: memoryview
     at_home: bool
+    #: Whether the rows have their content, which `ended` then compares. Older nodes ignore this.
+    is_whole: bool = False
 
 
 class GetKafkaAddress(Message, frozen=True, array_like=True, tag=260):
