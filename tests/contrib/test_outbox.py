@@ -331,7 +331,7 @@ def test_bad_calls_fail_before_any_sql(sqlite):
     [
         ("mysql://ann:secret@db/shop", 2, "--dsn must be"),
         ("host secret=", 2, "--dsn must be"),
-        ("sqlite:///{folder}/typo.db", 1, "unable to open"),
+        ("sqlite:///{folder}/typo.db", 1, "unable to open database file; --dsn must name"),
         ("postgresql://ann:secret@127.0.0.1:{port}/shop", 1, "connection failed"),
         ("sqlite:///{folder}/shop.db", 1, "chronos outbox init"),
     ],

@@ -82,4 +82,6 @@ def _sqlite(path: Path) -> Iterator[object]:
         with closing(sqlite3.connect(uri, uri=True, isolation_level=None)) as opened:
             yield opened
     except sqlite3.Error as error:
-        raise SqlError(f"SQLite file {path}: {error}") from None
+        is_missing = getattr(error, "sqlite_errorname", None) == "SQLITE_CANTOPEN"
+        hint = "; --dsn must name the application's existing database" if is_missing else ""
+        raise SqlError(f"SQLite file {path}: {error}{hint}") from None
