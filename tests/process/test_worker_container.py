@@ -145,7 +145,8 @@ async def test_a_call_that_keeps_the_gil_outlasts_the_ack_and_idle_timeouts(star
         with Program(tmp_path, node.address, "chronos", "worker", "app") as worker:
             await worker.prints("begin")
             await trio.sleep(3)
-            assert [member.leased for member in (await db.group("jobs", "g")).members] == [2]
+            # The running event stays. The other is taken back, which uses no attempt.
+            assert [member.leased for member in (await db.group("jobs", "g")).members] == [1]
             await worker.prints("end", 2)
             await worker.stop()
             assert worker.output.count("begin") == 2

@@ -197,7 +197,7 @@ def test_every_client_message_has_an_operation_and_a_row_here():
 def test_every_argument_has_a_schema_field_that_validates_it():
     for name, operation in METHODS.items():
         arguments = set(inspect.signature(getattr(Session, name)).parameters)
-        assert arguments - {"self", "done", "room", "client", "request"} <= set(
+        assert arguments - {"self", "done", "room", "on_missed", "client", "request"} <= set(
             operation.schema.__struct_fields__
         )
 

@@ -75,14 +75,18 @@ async def test_new_events_fire_by_the_wall_clock_after_a_step_back(node, client)
     assert before.published_ms <= now.published_ms
 
 
-async def test_a_step_forward_expires_leases(clock):
-    async with topic_broker(clock, topic={"backoff_ms": 0}) as (node, client):
+async def test_a_step_forward_ends_no_lease(clock):
+    async with topic_broker(clock, topic={"backoff_ms": 0, "ack_timeout_ms": 30_000}) as (
+        node,
+        client,
+    ):
         await client.publish(event("a"))
         await client.subscribe()
-        await client.next_event()
+        first = await client.next_event()
         node.step_clock(HOUR_MS)
-        again = await client.next_event(within_ms=1000)
+        again = await client.next_event(within_ms=60_000)
         assert again.attempt == 2
+        assert 29_000 < again.arrived_ms - first.arrived_ms - HOUR_MS < 32_000
         node.step_clock(-HOUR_MS)
         await client.ack(again)
 
