@@ -9,7 +9,7 @@ from random import Random
 import pytest
 import trio
 
-from chronosdb.node.frontends.webhooks import patience
+from chronosdb.node.frontends.webhooks import attempt_rules
 from tests.node.webhooks.endpoints import TIMEOUT_S, TOKEN, Kind, Site, all_kinds
 from tests.support.soak import soak_after
 from tests.support.webhooks import ADDRESS, URL, hooked, letters, publish
@@ -44,7 +44,7 @@ async def cause_fault(db, site, nursery, rng):
 
 @pytest.mark.parametrize("kind", soak_after(16, KINDS), ids=str)
 async def test_good_events_arrive_and_bad_ones_die(clock, monkeypatch, kind):
-    monkeypatch.setattr(patience, "_LONG_S", LONG_S)
+    monkeypatch.setattr(attempt_rules, "_LONG_S", LONG_S)
     rng = Random(str(kind))
     async with (
         hooked(clock, partitions=1, webhook_checks=kind.guard != "nothing") as (_, db, net),

@@ -18,7 +18,7 @@ from chronosdb.contrib.django.frameworks import framework_of
 from chronosdb.contrib.django.topics import Topics
 
 #: The header that marks a schedule, and its events, as declared in the settings of a prefix.
-#: Nodes know it too, and warn whoever edits such a schedule.
+#: A node returns a warning when a schedule with this header is edited or deleted.
 DECLARED_BY: Final = "django_schedule_of"
 #: The arguments of `Schedules.put` that an entry may have.
 _TIMING: Final = ("cron", "every", "tz", "catch_up", "jitter", "overlap", "expires_after")

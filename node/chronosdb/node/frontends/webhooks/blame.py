@@ -2,7 +2,7 @@
 
 An endpoint either *answers* about an event, with any status, or is *unavailable*: unreachable, silent,
 or responding with a status in `UNAVAILABLE`. The evidence is kept by *source*: an event's key, or the
-event itself if it has none. The table in `patience` decides what follows from it.
+event itself if it has none. `attempt_rules` decides whether a failed call uses an attempt.
 """
 
 from __future__ import annotations
@@ -12,8 +12,8 @@ from collections.abc import Hashable
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from chronosdb.node.frontends.webhooks import patience
-from chronosdb.node.frontends.webhooks.patience import Finding, Situation
+from chronosdb.node.frontends.webhooks import attempt_rules
+from chronosdb.node.frontends.webhooks.attempt_rules import Finding, Situation
 from chronosdb.node.frontends.webhooks.statuses import (
     COME_BACK_LATER,
     UNANSWERED,
@@ -132,7 +132,7 @@ class Blame:
             return None
         record = self._records[source]
         situation = self._situation_without_answers(record)
-        is_open = patience.depends_on_check(situation, now_s - record.since_s, timeout_s)
+        is_open = attempt_rules.depends_on_check(situation, now_s - record.since_s, timeout_s)
         return record.last_result if is_open else None
 
     def awaits_answer(self, source: Hashable) -> bool:
@@ -194,7 +194,7 @@ class Blame:
         failing_s = max(failure.started_s - record.since_s, 0.0)
         rows = [situation, Situation.BEHIND_ANOTHER] if failure.was_blocked else [situation]
         is_to_blame = all(
-            patience.counts(row, failure.finding, failing_s, failure.timeout_s) for row in rows
+            attempt_rules.counts(row, failure.finding, failing_s, failure.timeout_s) for row in rows
         )
         counts = failure.attempt > 1 and status_of(failure.result) != 429 and is_to_blame
         return Verdict(counts, self._is_general(failure, record), self._delay_s(failure, now_s))

@@ -9,9 +9,9 @@ from typing import Final
 
 from chronosdb.node.api.webhooks.targets import Target
 from chronosdb.node.frontends.webhooks import statuses
+from chronosdb.node.frontends.webhooks.attempt_rules import Finding
 from chronosdb.node.frontends.webhooks.connections import Connections
 from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
-from chronosdb.node.frontends.webhooks.patience import Finding
 from chronosdb.node.frontends.webhooks.request import Headers, check_headers, head_bytes, shortened
 from chronosdb.node.frontends.webhooks.statuses import Result, status_of
 

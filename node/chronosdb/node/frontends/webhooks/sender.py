@@ -16,6 +16,7 @@ from chronosdb.node.api.operations.stateless import MAX_PULL_EVENTS, Lease, Pull
 from chronosdb.node.api.service import Session
 from chronosdb.node.api.webhooks.targets import GONE_REASON, Target
 from chronosdb.node.frontends.webhooks import pace
+from chronosdb.node.frontends.webhooks.attempt_rules import SHORT_TIMEOUTS, Finding
 from chronosdb.node.frontends.webhooks.blame import Failure
 from chronosdb.node.frontends.webhooks.capacity import CallMemory
 from chronosdb.node.frontends.webhooks.connections import Connections
@@ -24,7 +25,6 @@ from chronosdb.node.frontends.webhooks.endpoint import Endpoint
 from chronosdb.node.frontends.webhooks.leases import Leases, Settlement
 from chronosdb.node.frontends.webhooks.line import Place
 from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response
-from chronosdb.node.frontends.webhooks.patience import SHORT_TIMEOUTS, Finding
 from chronosdb.node.frontends.webhooks.request import Delivery, deliveries, request_headers
 from chronosdb.node.frontends.webhooks.statuses import UNAVAILABLE, Result, is_timeout, status_of
 from chronosdb.node.runtime.backoff import Backoff

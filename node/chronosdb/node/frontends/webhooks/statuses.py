@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 from typing import Final
 
+from chronosdb.node.frontends.webhooks.attempt_rules import Finding
 from chronosdb.node.frontends.webhooks.link import NoResponse, NotSent, Response, TimedOut
-from chronosdb.node.frontends.webhooks.patience import Finding
 
 #: A gateway got no answer: the standard status, and Cloudflare's.
 _GATEWAY_GAVE_UP: Final = frozenset({504, *range(520, 528), 530})
