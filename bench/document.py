@@ -5,7 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import Final
 
-from bench import cells, figures, ratios
+from bench import cells, costs, figures, ratios
 from bench.case import Table
 from bench.errors import BenchError
 from bench.record import Record, read_record, write_record
@@ -40,9 +40,10 @@ def write_pages() -> None:
 def pages() -> dict[Path, str]:
     """Return the text that the records give each section's page and the pages that quote them."""
     records = {section: read_record(MEASURED / f"{section}.json") for section in SECTIONS}
+    performance = replaced(PERFORMANCE.read_text(), "ratios", ratios.tables(records))
     texts = {
         README: replaced(README.read_text(), "figures", figures.table(records)),
-        PERFORMANCE: replaced(PERFORMANCE.read_text(), "ratios", ratios.tables(records)),
+        PERFORMANCE: replaced(performance, "costs", costs.table(records["bench"])),
     }
     for section, title in SECTIONS.items():
         texts[MEASURED / f"{section}.md"] = (

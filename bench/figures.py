@@ -28,7 +28,7 @@ class Row(NamedTuple):
 ROWS: Final = (
     *(
         Row(
-            f"Capacity of {size}: the highest rate with publish and lateness p99 under 25 ms",
+            f"Capacity of {size}: the highest rate that kept both p99 under 25 ms for 70 s",
             "bench",
             "capacity",
             "{events/s}/s",
@@ -39,7 +39,7 @@ ROWS: Final = (
     ),
     *(
         Row(
-            f"{case}: publish p50; publish p99; lateness p99",
+            f"{case} for 12 s: publish p50; publish p99; lateness p99",
             "bench",
             "production",
             "{publish p50 ms}; {publish p99 ms}; {late p99 ms} ms",
@@ -59,6 +59,14 @@ ROWS: Final = (
         "pending",
         "{restart s} s; {fill peak RSS MB} MB",
         "12,400,000 stored",
+        None,
+    ),
+    Row(
+        "Failover: from `kill -9` of the leader to the next acked publish",
+        "bench",
+        "failover",
+        "{acked s} s",
+        "also Raft leader",
         None,
     ),
 )

@@ -9,7 +9,7 @@ import pytest
 
 from bench import cells, figures, ratios
 from bench.case import Case, Figures, Piece, Result, Run, Table, empty_table, run_piece
-from bench.document import README, markdown, pages, replaced
+from bench.document import PERFORMANCE, README, markdown, pages, replaced
 from bench.errors import BenchError
 from bench.lab import Lab
 from bench.machine import Machine
@@ -152,6 +152,7 @@ def test_the_generated_pages_match_the_records() -> None:
     stale = [path.name for path, text in pages().items() if path.read_text() != text]
     assert stale == [], "run python -m bench pages"
     assert figures.UNMEASURED not in README.read_text()
+    assert figures.UNMEASURED not in PERFORMANCE.read_text()
 
 
 def test_the_readme_quotes_medians_and_marks_missing_figures() -> None:

@@ -28,7 +28,8 @@ CONSUMERS: Final = ("python", "typescript", "celery", "django", "webhook", "kafk
 #: The consumers whose topics have their names. The frameworks create their own.
 _OWN_TOPICS: Final = ("python", "typescript", "webhook", "kafka")
 _HERE: Final = Path(__file__).parent
-#: What docs/production.md recommends, besides TLS, authentication and `bootstrap`.
+#: What docs/production.md recommends, besides TLS, authentication and `bootstrap`, and the
+#: optional asynchronous fsync.
 _NODE_ADVICE: Final = ("--async-fsync", "--clock-step-hold", "5m", "--reconnect-grace", "10s")
 _TOPIC_ADVICE: Final = {
     "retention": "30d",
