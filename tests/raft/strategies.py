@@ -32,6 +32,7 @@ from chronosdb.raft import (
     Request,
     ResumeSchedule,
     RewindSchedules,
+    SetMachine,
     SetNodeState,
     SetReplication,
     SwapAccount,
@@ -103,6 +104,7 @@ def commands() -> st.SearchStrategy[Command]:
         st.builds(RegisterNode, _nodes, st.sampled_from(["h:1", "h:2", ""]), st.integers(-1, 3)),
         st.builds(BumpEpochs, _nodes),
         st.builds(AdmitNode, _nodes, st.sampled_from(["h:1", ""]), st.sampled_from(["r1", ""])),
+        st.builds(SetMachine, _nodes, st.sampled_from(["m1", "", "not a name"])),
         st.builds(EnrollNode, _nodes, st.just("h:1"), st.sampled_from(["x", "y", ""])),
         st.builds(
             SetNodeState,

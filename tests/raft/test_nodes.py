@@ -17,6 +17,7 @@ from chronosdb.raft import (
     RegisterIncarnation,
     RegisterNode,
     RemoveNode,
+    SetMachine,
     SetNodeState,
     Status,
 )
@@ -103,6 +104,24 @@ def test_a_voter_or_replica_host_cannot_be_removed(machine):
     assert "holds partitions of topic 't'" in machine.do(RemoveNode("n1")).detail
     machine.do(DeleteTopic("t"))
     assert machine.do(RemoveNode("n1")).ok
+
+
+def test_a_node_is_its_own_machine_until_one_is_set():
+    nodes = Nodes()
+    nodes.apply(AdmitNode("n1", "h:1", ""))
+    assert nodes.view["n1"].machine_name == "n1"
+    assert len(nodes.to_plain()[0]) == 7, "older versions must still read the snapshot"
+
+    nodes.apply(SetMachine("n1", "m1"))
+    nodes.apply(AdmitNode("n1", "h:2", "r1"))
+    assert Nodes.from_plain(nodes.to_plain()).view["n1"].machine_name == "m1"
+
+
+def test_a_machine_needs_a_known_node_and_a_valid_name():
+    nodes = Nodes()
+    assert nodes.apply(SetMachine("n1", "m1")).status is Status.NOT_FOUND
+    nodes.apply(AdmitNode("n1", "h:1", ""))
+    assert nodes.apply(SetMachine("n1", "m 1")).status is Status.INVALID
 
 
 def test_nodes_load_from_current_and_old_snapshots():

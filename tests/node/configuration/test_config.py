@@ -100,6 +100,7 @@ OTHER = {
     "cluster_secret_file": "/etc/chronos/secret",
     "peer_listen": "127.0.0.1:9101",
     "peer_advertise": "db1.example:9001",
+    "machine": "m1",
     "rack": "r1",
     "replication": "2",
     "voters": "1",

@@ -80,6 +80,21 @@ async def test_an_old_node_blocks_finalizing_and_new_commands(autojump_clock):
         assert levels(nodes) == {0}
 
 
+async def test_a_machine_is_recorded_once_the_upgrade_is_finalized(autojump_clock):
+    async with (
+        mixed(autojump_clock, old=["n1"], level=4, machine="m") as nodes,
+        nodes.library() as db,
+    ):
+        assert {node.machine for node in (await db.cluster.status()).nodes} == {""}
+        with pytest.raises(Conflict, match="needs feature level 5"):
+            await db.cluster.add("n4", "n4:9001", machine="m")
+        await roll(nodes, "n1")
+        await db.cluster.finalize_upgrade()
+        await db.cluster.add("n4", "n4:9001", machine="m")
+        await trio.sleep(1)
+        assert [node.machine for node in (await db.cluster.status()).nodes] == ["m"] * 4
+
+
 async def test_replication_can_change_before_finalizing(autojump_clock):
     async with mixed(autojump_clock, old=["n1"]) as nodes, nodes.library() as db:
         for name in ("t", "t.dlq"):

@@ -31,8 +31,11 @@ class ClusterAdmin:
         """
         return (await self._describe(check_name("topic", name))).topic
 
-    async def add(self, node: str, peer_address: str, *, rack: str = "") -> None:
+    async def add(self, node: str, peer_address: str, *, rack: str = "", machine: str = "") -> None:
         """Register a new node and its peer address. Start the node after this call.
+
+        `machine` is only for a node with the setting of that name. A machine with workers is added
+        as one node, and adds its further workers by itself.
 
         Raises:
             Conflict: the name belongs to a removed node.
@@ -40,7 +43,8 @@ class ClusterAdmin:
         check_name("node", node)
         check_text("peer_address", peer_address, MAX_ADDRESS_CHARS)
         check_text("rack", rack, MAX_ADDRESS_CHARS)
-        await self._cluster.call(m.AddNode(0, node, peer_address, rack))
+        check_text("machine", machine, MAX_ADDRESS_CHARS)
+        await self._cluster.call(m.AddNode(0, node, peer_address, rack, machine))
 
     async def drain(self, node: str, *, undo: bool = False) -> int:
         """Start moving all replicas off a node, and return the number of moves left.

@@ -39,6 +39,13 @@ class NodeState(Struct, frozen=True, array_like=True):
     log_bytes: int | None = None
     #: The share of the last ten seconds in which its event loop was busy; None if unknown.
     busy: float | None = None
+    #: The machine that it shares with other nodes; empty if it is a machine by itself.
+    machine: str = ""
+
+    @property
+    def machine_name(self) -> str:
+        """The name of the node's machine. Nodes with the same name here fail together."""
+        return self.machine or self.name
 
 
 class CopyState(Struct, frozen=True, array_like=True):
@@ -115,11 +122,12 @@ class DescribeCluster(Request[ClusterReply], frozen=True, array_like=True, tag=8
 
 
 class AddNode(Request[Done], frozen=True, array_like=True, tag=82):
-    """Register a new node so that it can join the cluster."""
+    """Register a new node so that it can join the cluster. `machine` needs feature level 5."""
 
     node: Name
     peer_address: Annotated[str, Meta(min_length=1, max_length=MAX_ADDRESS_CHARS)]
     rack: Annotated[str, Meta(max_length=MAX_ADDRESS_CHARS)]
+    machine: Annotated[str, Meta(max_length=MAX_ADDRESS_CHARS)] = ""
 
 
 class Moves(Answer, frozen=True, array_like=True, tag=88):

@@ -58,7 +58,7 @@ from chronosdb.node.runtime.environment import Environment, address_in_errors, a
 from chronosdb.node.schedules.leadership import SchedulerLeadership
 from chronosdb.node.scrub.targets import ScrubTarget
 from chronosdb.node.tls.node_tls import NodeTls
-from chronosdb.raft import NO_LEADER, AdmitNode, TopicInfo
+from chronosdb.raft import NO_LEADER, AdmitNode, FeatureLevel, SetMachine, TopicInfo
 from chronosdb.wal.layout import DataDir, join
 from chronosdb.wire.errors import ChronosError
 
@@ -312,6 +312,7 @@ class ClusterMode:
             nursery.start_soon(self._disk_space.run)
             nursery.start_soon(self._probe.run)
             nursery.start_soon(self._quarantine.run)
+            nursery.start_soon(self._record_machine_after_upgrade)
 
     async def transfer_leadership(self) -> None:
         """Hand leadership to other nodes before shutdown. On timeout, rely on failover."""
@@ -338,11 +339,36 @@ class ClusterMode:
                 if rack not in {"", known.rack}:
                     where = self._cluster.bootstrap_record.address
                     await self.metadata.submit(AdmitNode(self._me, where, rack))
+                await self._record_machine()
             except ChronosError as error:
                 logger.info("cannot register with the cluster, will retry: %s", error)
                 await trio.sleep(_RETRY_S)
             else:
                 return incarnation
+
+    def _is_machine_recorded(self) -> bool:
+        return self._config.machine in {"", self.metadata.view.nodes[self._me].machine}
+
+    async def _record_machine(self) -> None:
+        """Record this node's machine in the metadata, if the feature level allows it.
+
+        A starting node does this before its first heartbeat, so it gets no replica or vote while
+        its machine is unknown.
+        """
+        if self.metadata.view.feature_level >= FeatureLevel.V5 and not self._is_machine_recorded():
+            await self.metadata.submit(SetMachine(self._me, self._config.machine))
+
+    async def _record_machine_after_upgrade(self) -> None:
+        """Record the machine of a node that started before an upgrade was finalized."""
+        while not self._is_machine_recorded():
+            changed = self.metadata.changed
+            try:
+                await self._record_machine()
+            except ChronosError as error:
+                logger.info("cannot record this node's machine, will retry: %s", error)
+                await trio.sleep(_RETRY_S)
+            else:
+                await changed.wait()
 
     async def _explain_waiting(self, scope: trio.CancelScope) -> None:
         """Periodically log why startup is still waiting."""

@@ -65,6 +65,7 @@ _NOT_FOR_WORKERS: Final = (
     "join",
     "cluster_secret_file",
     "peer_advertise",
+    "machine",
     "rack",
     "voters",
 )
@@ -523,6 +524,12 @@ class Config:
     )
     peer_advertise: Address | None = setting(
         "", ADDRESS_OR_NOTHING, "Address at which peers reach this node, if not peer_listen."
+    )
+    machine: str = setting(
+        "",
+        NAME_OR_NOTHING,
+        "The machine that this node shares with other nodes of its cluster, which then fail "
+        "together. Not needed with workers, whose machine is node_id.",
     )
     rack: str = setting(
         "",

@@ -11,17 +11,20 @@ from chronosdb.node.controller import reassignment_plan
 from chronosdb.node.controller.changes import in_batches
 from chronosdb.node.controller.topic_updates import update_topic
 from chronosdb.node.controller.voters import all_voters_up, replacement_voter
+from chronosdb.node.metadata.feature_gate import require_level
 from chronosdb.node.metadata.metadata import Metadata
 from chronosdb.raft import (
     AdmitNode,
     AlterPartitions,
     ClusterView,
+    FeatureLevel,
     Move,
     NodeInfo,
     NodeState,
     PartitionChange,
     PlanMoves,
     RemoveNode,
+    SetMachine,
     SetNodeState,
     TopicInfo,
 )
@@ -39,10 +42,12 @@ class Operations:
         self._of_workers = of_workers
         self._voters_max = voters_max
 
-    async def add_node(self, node: str, peer_address: str, rack: str = "") -> None:
+    async def add_node(
+        self, node: str, peer_address: str, rack: str = "", machine: str = ""
+    ) -> None:
         """Admit a node at `peer_address`. The node may be started before or after this call.
 
-        For a known node, update the address, and the rack if one is given.
+        For a known node, update the address, and the rack and machine if they are given.
 
         Raises:
             Conflict: the name belongs to a removed node, the address is in use, or the cluster
@@ -63,8 +68,12 @@ class Operations:
             if other.node != node and other.peer_address == str(address) and not other.has_left:
                 # Reusing the address would cut off the node that has it.
                 raise Conflict(f"peer address {address} is already used by node {other.node}")
+        if machine:
+            require_level(self._metadata.view, FeatureLevel.V5, "a machine of several nodes")
         known_rack = nodes[node].rack if node in nodes else ""
         await self._metadata.submit(AdmitNode(node, str(address), rack or known_rack))
+        if machine:
+            await self._metadata.submit(SetMachine(node, machine))
 
     async def drain_node(self, node: str) -> int:
         """Start moving a node's leaderships and replicas away; return its current replica count.

@@ -200,6 +200,7 @@ def _node(info: NodeInfo, votes: bool, reports: _Reports, led: int, copies: int)
         free_bytes=free_bytes,
         log_bytes=log_bytes,
         busy=None if reading is None else reading.busy,
+        machine=info.machine,
     )
 
 

@@ -135,6 +135,14 @@ class AdmitNode:
 
 
 @dataclass(frozen=True, slots=True)
+class SetMachine:
+    """Record the machine that a known node shares with other nodes. Empty: it shares none."""
+
+    node: str
+    machine: str
+
+
+@dataclass(frozen=True, slots=True)
 class EnrollNode:
     """Record a node's peer address and the permanent id of its data directory (`birth`).
 
@@ -360,9 +368,23 @@ ScheduleCommand: TypeAlias = (
     | ResumeOwnedSchedule
 )
 NodeCommand: TypeAlias = (
-    RegisterNode | RegisterIncarnation | AdmitNode | EnrollNode | SetNodeState | RemoveNode
+    RegisterNode
+    | RegisterIncarnation
+    | AdmitNode
+    | SetMachine
+    | EnrollNode
+    | SetNodeState
+    | RemoveNode
 )
-NODE_COMMANDS = (RegisterNode, RegisterIncarnation, AdmitNode, EnrollNode, SetNodeState, RemoveNode)
+NODE_COMMANDS = (
+    RegisterNode,
+    RegisterIncarnation,
+    AdmitNode,
+    SetMachine,
+    EnrollNode,
+    SetNodeState,
+    RemoveNode,
+)
 GroupCommand: TypeAlias = PutGroup | DeleteGroup | PutAssignment | UpdateGroup | PauseGroup
 GROUP_COMMANDS = (PutGroup, DeleteGroup, PutAssignment, UpdateGroup, PauseGroup)
 Command: TypeAlias = (

@@ -44,6 +44,7 @@ COMMAND_LEVELS: Final[Mapping[type[commands.Command], FeatureLevel]] = {
     commands.RecordRuns: FeatureLevel.V2,
     commands.ResumeOwnedSchedule: FeatureLevel.V1,
     commands.RewindSchedules: FeatureLevel.V4,
+    commands.SetMachine: FeatureLevel.V5,
     commands.SwapAccount: FeatureLevel.V1,
     commands.SwapWebhook: FeatureLevel.V2,
     commands.UpdateGroup: FeatureLevel.V2,

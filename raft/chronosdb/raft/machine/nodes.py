@@ -15,6 +15,7 @@ from chronosdb.raft.machine.commands import (
     RegisterIncarnation,
     RegisterNode,
     RemoveNode,
+    SetMachine,
     SetNodeState,
 )
 from chronosdb.raft.machine.names import address_problem, name_problem, quoted
@@ -66,6 +67,8 @@ class Nodes:
                 return self._register(command, known)
             case AdmitNode():
                 return self._admit(command, known)
+            case SetMachine():
+                return self._set_machine(command, known)
             case EnrollNode():
                 return self._enroll(command, known)
             case SetNodeState():
@@ -104,6 +107,14 @@ class Nodes:
             return Result(Status.INVALID, problem)
         before = known or NodeInfo(c.node, "", 0, state=NodeState.FENCED)
         return self._put(replace(before, peer_address=c.peer_address, rack=c.rack))
+
+    def _set_machine(self, c: SetMachine, known: NodeInfo | None) -> Result:
+        problem = name_problem("machine", c.machine) if c.machine else None
+        if problem:
+            return Result(Status.INVALID, problem)
+        if known is None:
+            return _missing(c.node)
+        return self._put(replace(known, machine=c.machine))
 
     def _enroll(self, c: EnrollNode, known: NodeInfo | None) -> Result:
         problem = address_problem(c.peer_address) or _directory_id_problem(c.birth)
@@ -147,10 +158,7 @@ class Nodes:
 
     def to_plain(self) -> list[Any]:
         """Serialize the nodes for a snapshot (FORMAT.md)."""
-        return [
-            [n.node, n.address, n.incarnation, n.peer_address, n.rack, n.birth, n.state.value]
-            for n in self._nodes.values()
-        ]
+        return [_row(node) for node in self._nodes.values()]
 
     @classmethod
     def from_view(cls, view: Mapping[str, NodeInfo]) -> Nodes:
@@ -164,11 +172,18 @@ class Nodes:
         """Load the nodes from a snapshot. Snapshot format 2 has only three fields per node."""
         nodes = cls()
         for name, address, incarnation, *rest in plain:
-            peer_address, rack, birth, state = rest or ("", "", "", NodeState.ALIVE)
+            peer_address, rack, birth, state, *optional = rest or ("", "", "", NodeState.ALIVE)
+            machine = optional[0] if optional else ""
             nodes._nodes[name] = NodeInfo(
-                name, address, incarnation, peer_address, rack, birth, NodeState(state)
+                name, address, incarnation, peer_address, rack, birth, NodeState(state), machine
             )
         return nodes
+
+
+def _row(n: NodeInfo) -> list[Any]:
+    row = [n.node, n.address, n.incarnation, n.peer_address, n.rack, n.birth, n.state.value]
+    # An empty machine is omitted, so that an upgrade can be rolled back until it is finalized.
+    return [*row, n.machine] if n.machine else row
 
 
 def _directory_id_problem(birth: str) -> str | None:

@@ -132,6 +132,14 @@ class NodeInfo:
     birth: str = ""
     #: Invariant: LEFT is permanent.
     state: NodeState = NodeState.ALIVE
+    #: The machine that the node shares with other nodes; empty if the node is a machine by itself.
+    #: Needs feature level 5.
+    machine: str = ""
+
+    @property
+    def machine_name(self) -> str:
+        """The name of the node's machine. Nodes with the same name here fail together."""
+        return self.machine or self.node
 
     @property
     def has_left(self) -> bool:

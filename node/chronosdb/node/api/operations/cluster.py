@@ -87,9 +87,11 @@ class ClusterOperations(BaseSession):
         return m.ClusterReply(NO_REQUEST, replace(cluster, problems=problems), partitions)
 
     @operation(Action.OPERATE, on_cluster, m.AddNode)
-    async def add_node(self, node: str, peer_address: str, rack: str = "") -> None:
-        """Admit a node to the cluster, or update its peer address and rack."""
-        await self._operations.add_node(node, peer_address, rack)
+    async def add_node(
+        self, node: str, peer_address: str, rack: str = "", machine: str = ""
+    ) -> None:
+        """Admit a node to the cluster, or update its peer address, rack and machine."""
+        await self._operations.add_node(node, peer_address, rack, machine)
 
     @operation(Action.OPERATE, on_cluster, m.DrainNode)
     async def drain_node(self, node: str, *, undo: bool = False) -> int:

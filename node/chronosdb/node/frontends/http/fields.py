@@ -269,6 +269,7 @@ _CLUSTER: Final = {
     "peer_address": "The node's address for other nodes.",
     "notices": "What is worth knowing but is no problem, such as a step of a node's clock.",
     "problems": "The conditions that need an operator, worst first.",
+    "machine": "The machine that the node shares with others; empty if it is a machine by itself.",
     "rack": "The node's rack; may be empty.",
     "reached": "Whether the node responded.",
     "settings": 'Topic settings by name. Requests also take text such as "5m", "10GB" or "all".',
