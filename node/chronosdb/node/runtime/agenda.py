@@ -1,4 +1,8 @@
-"""Callbacks that run in turns, in place of a task and a timer for each of them."""
+"""Queues of callbacks that run in turns, which costs less than a task and a timer for each.
+
+A *turn* runs the callbacks that are ready, up to a limit on their number and their time. The limit
+lets the event loop serve sockets and tasks between two turns, however long the queue is.
+"""
 
 from __future__ import annotations
 
@@ -11,15 +15,17 @@ from typing import Final, TypeAlias, final
 from chronosdb.node.runtime.clock import Clock
 from chronosdb.node.runtime.signal import Signal
 
-#: A callback is scheduled at most once for now and once for later; equal callbacks are the same.
+#: A callback. Scheduling an equal callback again adds no second call, but a callback can be both
+#: ready and waiting for a time.
 Work: TypeAlias = Callable[[], None]
 
-#: The due time of work that is ready.
+#: The value of `Agenda.due_ms` while a callback is ready.
 _NOW: Final = -inf
 #: A turn ends after this many callbacks or this long, so that other work can run.
 _TURN_CALLS: Final = 256
 _TURN_S: Final = 0.004
-#: A turn of chores has this many callbacks and this share of the backlog, so that none can pile up.
+#: A turn of chores runs `_CHORE_CALLS` callbacks plus 1/`_CHORE_SHARE` of the backlog. Turns thus
+#: grow with the backlog, so that it cannot pile up without limit.
 _CHORE_CALLS: Final = 8
 _CHORE_SHARE: Final = 32
 
@@ -28,21 +34,23 @@ _CHORE_SHARE: Final = 32
 class Agenda:
     """The callbacks that are ready to run, and those that wait for a time.
 
-    The owner calls `run_turn` when `due_ms` has come. If a task waits for that, `wake` tells it of
-    an earlier time.
+    An agenda has no task of its own: its owner must call `run_turn` when the wall clock reaches
+    `due_ms`. The agenda sets the signal `wake` when `due_ms` moves earlier, in case the owner
+    sleeps.
     """
 
     def __init__(self, clock: Clock, wake: Signal, *, of_chores: bool = False) -> None:
-        """With `of_chores`, turns are short, so that the owner's other work can pass a backlog."""
+        """With `of_chores`, turns are short, so that a backlog does not delay more urgent work."""
         self._of_chores = of_chores
         self._clock = clock
         self._wake = wake
-        #: An ordered set.
+        #: The callbacks that are ready, as an ordered set.
         self._ready: dict[Work, None] = {}
-        #: Each timed callback's time, and the ordered set of callbacks of each time.
+        #: `_times` maps each timed callback to its due time. `_works` maps each due time to its
+        #: callbacks, as an ordered set.
         self._times: dict[Work, int] = {}
         self._works: dict[int, dict[Work, None]] = {}
-        #: The keys of `_works`, and outdated ones.
+        #: A heap of the due times in `_works`. It may also hold times whose callbacks were removed.
         self._heap: list[int] = []
         #: Invariant: no callback is due before this wall time.
         self.due_ms = inf
@@ -113,6 +121,7 @@ class Agenda:
         self.due_ms = heap[0] if heap else inf
 
     def _remove(self, due_ms: int, work: Work) -> None:
+        """Remove a callback from `_works`, and rebuild the heap if it is mostly outdated times."""
         del self._works[due_ms][work]
         if not self._works[due_ms]:
             del self._works[due_ms]
@@ -120,6 +129,7 @@ class Agenda:
                 self._heap[:] = sorted(self._works)
 
     def _release_all(self) -> None:
+        """Make all timed callbacks ready after a clock step, so that each rechecks the time."""
         for work in self._times:
             self.soon(work)
         self._times.clear()
@@ -131,7 +141,8 @@ class Agenda:
 class Lane:
     """A queue of callbacks that wake tasks, of which only `width` run in each turn.
 
-    Trio runs all ready tasks before anything else, so thousands at once would delay heartbeats.
+    Trio runs all ready tasks before it does anything else, so waking thousands at once would delay
+    the node's heartbeats.
     """
 
     def __init__(self, agenda: Agenda, width: int) -> None:

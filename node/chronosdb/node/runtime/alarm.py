@@ -29,7 +29,7 @@ class Alarm:
         poller.add(self._fd, self._rang, edge_triggered=True)
 
     def set(self, due_s: float, now_s: float) -> None:
-        """Ring at `due_s`, which is after `now_s`, and no longer at any other time."""
+        """Set the alarm for `due_s`, which must be after `now_s`, replacing any earlier setting."""
         self.due_s = due_s
         first = divmod(ceil((due_s - now_s) * 1e9), 1_000_000_000)
         self._libc.timerfd_settime(self._fd, 0, _TIMES.pack(0, 0, *first), None)

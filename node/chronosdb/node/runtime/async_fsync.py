@@ -19,13 +19,15 @@ from chronosdb.node.runtime.poller import Poller
 #: Receives the error of a sync or commit that has ended, or None. It must not raise.
 OnEnded: TypeAlias = Callable[[BaseException | None], None]
 
-#: The numbers of io_setup, io_submit and io_getevents. The C library has no wrappers.
+#: The system call numbers of io_setup, io_submit and io_getevents, by architecture. The C library
+#: has no wrappers for them.
 _SYSCALLS: Final = {"x86_64": (206, 209, 208), "aarch64": (0, 2, 4)}
 #: aio_lio_opcode, aio_fildes, aio_flags and aio_resfd in `struct iocb`. The rest must be zero.
 _REQUEST: Final = struct.Struct("=16xH2xI32xII")
 _IOCB_CMD_FDSYNC: Final = 3
 _IOCB_FLAG_RESFD: Final = 1
-#: `struct io_event` is four 64-bit integers, of which this one is 0 or a negated errno.
+#: The index of the result in `struct io_event`, which is four 64-bit integers. The result is 0 or a
+#: negated errno.
 _RESULT: Final = 2
 
 
@@ -48,7 +50,8 @@ class AsyncFsync:
         self._event = (ctypes.c_int64 * 4)()
         self._submit = submit, context, one, ctypes.byref(ctypes.pointer(self._request))
         self._get_event = get_events, context, zero, one, self._event, None
-        # A filter that forbade only this call would otherwise hide the result of a sync.
+        # Try io_getevents now. If a system call filter forbade only this call, we could start a
+        # sync but never learn its result.
         if self._syscall(*self._get_event) != 0:
             raise _last_error("io_getevents")
         self._done: OnEnded | None = None
@@ -56,7 +59,11 @@ class AsyncFsync:
         poller.add(self._ended_fd, self._ended, edge_triggered=True)
 
     def start(self, fd: int, done: OnEnded) -> None:
-        """Begin to sync a file. Raise OSError if the kernel refuses, in which case nothing began."""
+        """Begin to sync a file, and call `done` on the event loop when the sync has ended.
+
+        Raises:
+            OSError: the kernel refused. No sync began, and `done` will not be called.
+        """
         assert self._done is None
         _REQUEST.pack_into(self._request, 0, _IOCB_CMD_FDSYNC, fd, _IOCB_FLAG_RESFD, self._ended_fd)
         if self._syscall(*self._submit) != 1:
@@ -64,6 +71,7 @@ class AsyncFsync:
         self._done = done
 
     def _ended(self) -> bool:
+        """Fetch the result of the finished sync from the kernel, and pass it to the callback."""
         count = self._syscall(*self._get_event)
         if count and (done := self._done) is not None:
             self._done = None

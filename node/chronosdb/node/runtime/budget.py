@@ -1,10 +1,12 @@
 """A node-wide limit on the memory that is held for clients, such as output that they have not read.
 
-The limit is kept in three stages, so that a client that keeps up is served throughout:
+A *holder*, such as a connection or a replay, accounts for its memory in a `Share` of the `Budget`.
+The limit is enforced in three stages, so that a client that keeps up is served throughout:
 
-1. Above a quarter, the budget is *tight*: each holder takes only a little more.
-2. At the limit it is *full*: work that needs memory waits, in order of arrival. Pages stop earlier,
-   which leaves room for consumers.
+1. Above a quarter of the limit, the budget is *tight*: each holder takes only a little more.
+2. At the limit it is *full*: work that needs memory waits, in order of arrival. Responses that are
+   not urgent, such as the pages of a listing, wait from three quarters on, which leaves room for
+   consumers.
 3. While any work waits, holders that make no progress are evicted, the largest first.
 """
 
@@ -30,29 +32,35 @@ STEP_BYTES: Final = 256 * 1024
 _STALLED_S: Final = 2.0
 #: The memory that is set aside for a response while it is built.
 _RESPONSE_BYTES: Final = 6 * 1024 * 1024
-#: A response that takes longer is waiting for something else, and must not hold up the others.
+#: The memory stays set aside for at most this long. A response that takes longer to build is
+#: waiting for something else, and must not hold up the others.
 _BUILD_S: Final = 1.0
 _CHECK_S: Final = 0.1
 _LOG_S: Final = 10.0
-#: Callbacks that are woken together. They take their memory before the next ones are woken.
+#: How many waiting callbacks are woken at once. They take their memory before the next are woken.
 _WAKES: Final = 16
 
 
 @dataclass(slots=True)
 class _Lane:
-    """The responses of one priority that are being built, or wait for that."""
+    """The responses of one priority that are being built, or that wait for memory."""
 
     limit: int
-    #: When each was admitted, oldest first.
+    #: Each response is identified by the event that admits it. This holds the times of admission.
     building: dict[trio.Event, float] = field(default_factory=dict)
     waiting: dict[trio.Event, None] = field(default_factory=dict)
 
     def has_room(self, used: int) -> bool:
+        """Tell whether another response fits, counting the memory set aside for those being built."""
         return used + len(self.building) * _RESPONSE_BYTES < self.limit
 
 
 class Budget:
-    """One node's memory for one purpose. Work that has to wait needs `run`."""
+    """A node's memory limit for one purpose, such as clients' requests or their responses.
+
+    A task must run `run`, or else work that waits for memory is never resumed. `setting` is the
+    name of the limit in the configuration, for log messages.
+    """
 
     def __init__(self, limit: int = sys.maxsize, setting: str = "") -> None:
         self.limit = limit
@@ -83,7 +91,9 @@ class Budget:
     async def turn(self, *, urgent: bool = False) -> AbstractContextManager[None]:
         """Wait until a large response may be built, and return the context in which to build it.
 
-        The caller must charge the response to a share before, or soon after, the context ends.
+        The size is not known yet, so a fixed amount is set aside during the context. The caller
+        must charge the real size to a `Share` before, or soon after, the context ends. An `urgent`
+        response may use the whole budget, and any other three quarters of it.
         """
         lane, ticket = self._urgent if urgent else self._pages, trio.Event()
         if not lane.waiting and lane.has_room(self.used):
@@ -105,7 +115,7 @@ class Budget:
             self._changed.set()
 
     def exceeded(self) -> None:
-        """Start evicting, because memory was taken that could not wait."""
+        """Start evicting, because a holder that could not wait has gone over the limit."""
         self._changed.set()
 
     async def run(self) -> None:
@@ -129,7 +139,10 @@ class Budget:
             self.freed()
 
     def _admit(self) -> bool:
-        """Start what there is room for. Return whether the budget still needs attention."""
+        """Resume the waiting work for which there is memory now.
+
+        Return True if work is still waiting or the limit is exceeded, so that `run` keeps checking.
+        """
         now_s = trio.current_time()
         if self._callbacks and self.used < self.limit:
             for wake in list(islice(self._callbacks, _WAKES)):
@@ -168,7 +181,11 @@ class Budget:
 
 
 class Share:
-    """The part of a budget that one holder uses. `evict` must make the holder free it soon."""
+    """The part of a budget that one holder uses.
+
+    The budget calls `evict` if it needs the memory and the holder has stalled. That callback must
+    make the holder free its memory soon, for example by closing its connection.
+    """
 
     __slots__ = ("_budget", "_closed", "evict", "nbytes", "progress_s")
 
@@ -201,6 +218,6 @@ class Share:
         self.progress_s = trio.current_time()
 
     def close(self) -> None:
-        """Give the memory back for good."""
+        """Release the holder's memory, and ignore later calls of `resize`."""
         self.resize(0)
         self._closed = True

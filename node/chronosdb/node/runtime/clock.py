@@ -1,8 +1,12 @@
-"""The node's time, and the only way to wait for it. `timekeeper.py` derives it from the system clock.
+"""The node's time, and the only way to wait for it.
 
-Only that time decides when an event fires (never early, guarantee I3), but waits use the monotonic
-clock, which cannot be stepped. When the two diverge, after a clock step or a host suspend, every
-waiter wakes and rechecks the time. A step back therefore only lengthens the wait (guarantee I17).
+`timekeeper.py` derives the node's time from the system clock, and defines the terms *step*, *steady
+time* and *trusted time*.
+
+Only the node's time decides when an event fires (never early, guarantee I3), but waits use the
+monotonic clock, which cannot be stepped. When the two diverge, after a clock step or a host
+suspend, every waiter wakes and rechecks the time. A step back therefore only lengthens the wait
+(guarantee I17).
 """
 
 from __future__ import annotations
@@ -23,12 +27,14 @@ from chronosdb.node.runtime.timekeeper import SavedTime, Timekeeper, TimeOptions
 _CHECK_EVERY_S: Final = 0.5
 _VOTES_POLL_S: Final = 0.02
 _STEP_NS: Final = 5_000_000
-#: Longer waits get no timer: `watch` wakes them this long before they end. Spans two check
-#: intervals.
+#: A wait that is longer than this gets no trio timer. Instead, `watch` wakes the waiter this long
+#: before its deadline. This is two of `watch`'s intervals, so that the wakeup comes in time.
 _SOON_MS: Final = 1000
-#: A reading within this of the last one cannot hide a step, and is not compared with steady time.
+#: A reading of the system clock that is at most this far after the last checked one cannot hide a
+#: step. It is therefore used without comparing it with steady time.
 _UNCHECKED_MS: Final = 100
-#: A comparison is repeated if it took longer, because the process was interrupted.
+#: If reading the two clocks takes longer than this, the process was interrupted between the
+#: readings, and they are repeated.
 _COMPARISON_NS: Final = 2_000_000
 _COMPARISONS_MAX: Final = 8
 _FOREVER_NS: Final = 2**96
@@ -36,16 +42,18 @@ _FOREVER_NS: Final = 2**96
 
 def system_clock() -> Clock:
     """Return the clock of a real node."""
-    # Unlike Linux's monotonic clock, both of these count a suspend.
+    # Steady time must include suspends. Linux's monotonic clock does not, but CLOCK_BOOTTIME does,
+    # and so does the monotonic clock of systems that lack it.
     steady_clock = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
     return Clock(time.time_ns, lambda: time.clock_gettime_ns(steady_clock))
 
 
 class Clock:
-    """Wall time from `wall_ns`, a source of nanoseconds since the epoch.
+    """Tells the node's time, and waits for it. Any thread may read the time.
 
-    Simulations use trio's clock plus drift and steps. `steady_ns` is trio's clock by default. Until
-    `guard` is called, every reading is believed. Any thread may read the time.
+    `wall_ns` reads the system clock, in nanoseconds since the epoch; simulations pass trio's clock
+    plus drift and steps. `steady_ns` reads a clock that cannot be set, by default trio's. The
+    system clock is believed without any check until `guard` is called.
     """
 
     def __init__(
@@ -56,22 +64,23 @@ class Clock:
         #: Changed only under `_lock`.
         self.keeper: Timekeeper | None = None
         self._lock = threading.RLock()
-        #: The readings of `wall_ns` that are the node's time without a further check.
+        #: A reading of `wall_ns` in this range (start, stop) is the node's time without a check.
         self._unchecked = -_FOREVER_NS, _FOREVER_NS
-        #: See `Timekeeper.floor_ms`. A record that was stamped earlier would soon look old.
+        #: New records are stamped no earlier than this; see `Timekeeper.floor_ms`. If the step back
+        #: proves wrong, a record with an earlier stamp would look old as soon as it is corrected.
         self.floor_ms = 0
         self._driver = current_driver()
         #: Returns what `trio.current_time` does, at a fraction of its cost under a driver.
         self.now_s = self._driver.current_time if self._driver else trio.current_time
         #: Each timed waiter's signal, with the wall time at which `watch` must wake it.
         self._waiting: dict[Signal, float] = {}
-        #: Called when `watch` has seen the time jump, or a jump become trusted.
+        #: Callbacks that `watch` calls when the time has jumped, or a jump has become trusted.
         self.on_step: list[Callable[[], None]] = []
         #: Whether `watch` is running.
         self._watched = False
 
     def guard(self, options: TimeOptions, saved: SavedTime | None) -> None:
-        """Stop believing every reading."""
+        """Start checking the system clock for steps. `saved` is the state from the node's last run."""
         if self._steady_ns is None:
             trio_s = trio.lowlevel.current_clock().current_time
             self._steady_ns = lambda: round(trio_s() * 1e6) * 1000
@@ -102,9 +111,10 @@ class Clock:
         return now_ms if self.is_known else None
 
     def cluster_ms(self) -> int:
-        """Return the time from which a client's relative times count.
+        """Return the time from which a client's relative times, such as a delay, count.
 
-        It is the node's time, unless a majority agrees on another: their leaders fire the events.
+        This is the node's own time, unless a majority of the voters agrees on another. In that case
+        the partition leaders are among that majority, and fire the events by its time.
         """
         now_ms = self.now_ms()
         if self.keeper is None or not self.keeper.options.in_cluster:
@@ -124,18 +134,28 @@ class Clock:
         return self._wall_ns() // 1_000_000
 
     def trusted_ms(self) -> int:
-        """Return a time that has certainly come, for decisions that cannot be undone."""
+        """Return a time that has certainly come, for decisions that cannot be undone.
+
+        This is the node's time without its recent jumps forward, or 0 while the time is not known.
+        """
         if self.keeper is None:
             return self.now_ms()
         with self._lock:  # Another thread must not notice a correction between the two readings.
             return self.now_ms() - self.keeper.untrusted_ms if self.keeper.is_known else 0
 
     def credible_ms(self) -> int:
-        """Return the time, ignoring a jump of months since the start, however long it has stood."""
+        """Return the node's time, less any jump forward of over 90 days since the node started.
+
+        Unlike `trusted_ms`, this never comes to accept such a jump, however long it lasts.
+        """
         return self.now_ms() - (self.keeper.incredible_ms if self.keeper else 0)
 
     def retention_ms(self, has_space: Callable[[], bool] = lambda: True) -> int:
-        """Return the time by which stored data ages. A full disk cannot wait for trusted time."""
+        """Return the time by which retention measures the age of stored data.
+
+        This is normally trusted time, so that a clock that is briefly ahead deletes nothing. If
+        `has_space` reports a full disk, deleting cannot wait, and `credible_ms` is used instead.
+        """
         credible_ms = self.credible_ms()
         trusted_ms = self.trusted_ms()
         is_lagging = trusted_ms < credible_ms
@@ -153,7 +173,11 @@ class Clock:
         voters: Collection[str],
         node_ms: int | None = None,
     ) -> None:
-        """Take a voter's system clock and node time, from a response that has just arrived."""
+        """Record a voter's system clock and node time, from a response that has just arrived.
+
+        The voter read its clocks at some moment of the round trip, so each reading gives only a
+        lower and an upper bound. `voters` names all current voters.
+        """
         if self.keeper is None:
             return
         steady_ms = self._read_both()[0] // 1_000_000
@@ -192,9 +216,11 @@ class Clock:
             del self._waiting[signal]
 
     async def drive(self, turn: Turn, wake: Signal) -> None:
-        """Call `turn` when `wake` is set and at the time that it returns, until cancelled.
+        """Call `turn` repeatedly, until cancelled. Each call returns when the next one is due.
 
-        A driver calls it after anything has happened, so `wake` then just stays raised.
+        Without a driver, this task sleeps until that time or until `wake` is set. A driver instead
+        calls `turn` after each of its wakeups, so nobody waits for `wake`, and it just stays
+        raised.
         """
         if self._driver is not None:
             await self._driver.drive(turn, self._now_ns)
@@ -205,7 +231,11 @@ class Clock:
             await self.wait(wake, int(due_ms) if isfinite(due_ms) else None)
 
     async def wait_for_chore(self, signal: Signal, interval_ms: int) -> None:
-        """Wait like `wait` between the rounds of periodic work, whose exact times do not matter."""
+        """Wait for `signal` or for an interval, between two rounds of periodic work.
+
+        This is separate from `wait` so that a test clock can tell that the exact time is
+        unimportant.
+        """
         await self.wait(signal, self.now_ms() + interval_ms)
 
     async def watch(self) -> None:
@@ -234,6 +264,7 @@ class Clock:
             self._watched = False
 
     def _offset_ns(self) -> int:
+        """Return the node's time minus trio's monotonic time, which changes when the time jumps."""
         return self._now_ns() - int(trio.current_time() * 1e9)
 
     def _now_ns(self) -> int:
@@ -242,7 +273,11 @@ class Clock:
         return wall_ns if start_ns <= wall_ns < stop_ns else self._checked_ns()
 
     def _checked_ns(self) -> int:
-        """Show the timekeeper a reading, and return the time that it decides on."""
+        """Pass a new reading of both clocks to the timekeeper, and return the node's time.
+
+        While the node follows the system clock, the readings of the next moments need no such
+        check.
+        """
         keeper = self.keeper
         assert keeper is not None
         with self._lock:

@@ -21,10 +21,10 @@ Ts = TypeVarTuple("Ts")
 
 #: A disk is stalled while a write has not returned for this long.
 STALL_S: Final = 5.0
-#: Finished fsyncs describe the disk for this long.
+#: If no fsync has ended for this long, the last ones say nothing about the disk's present speed.
 _FRESH_S: Final = 1.0
 _SAMPLES: Final = 3
-#: The asynchronous fsync's number among the calls under way.
+#: The key of the asynchronous fsync in `DiskWatch._began_s`.
 _ASYNC: Final = -1
 
 
@@ -37,13 +37,13 @@ class DiskWatch:
         #: The monotonic clock. The node sets it once its event loop runs.
         self.now_s: Callable[[], float] = float
         self._numbers = count()
-        #: When each call under way began.
+        #: The start time of each call that has not returned, by a serial number.
         self._began_s: dict[int, float] = {}
         #: When each of the last fsyncs began and ended.
         self._syncs = deque([(-inf, -inf)], _SAMPLES)
 
     def write(self, call: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Make a call that changes the disk."""
+        """Call a function that changes the disk, and count it as unfinished until it returns."""
         self._began_s[number := next(self._numbers)] = self.now_s()
         try:
             return call(*args)
@@ -51,14 +51,17 @@ class DiskWatch:
             del self._began_s[number]
 
     def read(self, call: Callable[[], None]) -> None:
-        """Make a read that keeps its result, in an attempt of the event loop; see `loop_reads`.
+        """Make a read for the event loop in a thread, and time it like a write; see `loop_reads`.
 
-        It is timed like a write, and may raise ReadNeeded.
+        `call` must store its own result, because it may finish after its caller has given up.
+
+        Raises:
+            ReadNeeded: the read did not finish at once.
         """
         self._read_briefly(partial(self.write, call))
 
     def sync(self, call: Callable[[*Ts], None], *args: *Ts) -> None:
-        """Make a call that waits for the device, and so shows its speed."""
+        """Like `write`, for an fsync. Its duration is kept as a sample of the device's speed."""
         self._began_s[number := next(self._numbers)] = began_s = self.now_s()
         try:
             call(*args)
@@ -67,7 +70,7 @@ class DiskWatch:
             del self._began_s[number]
 
     def begin_sync(self, began_s: float) -> None:
-        """Note that the one asynchronous fsync has begun."""
+        """Record the start of an asynchronous fsync. Only one runs at a time."""
         self._began_s[_ASYNC] = began_s
 
     def end_sync(self, ended_s: float) -> None:
@@ -84,12 +87,17 @@ class DiskWatch:
         return self.waiting_s() >= STALL_S
 
     def delay_s(self) -> float | None:
-        """Estimate how long a commit waits for the disk now. Return None if the disk is idle."""
+        """Estimate how long a commit waits for the disk now. Return None if the disk is idle.
+
+        The estimate is the longest of three times: the age of the oldest unfinished write, the
+        duration of the last fsync, and the median duration of the last few.
+        """
         waiting_s, now_s, syncs = self.waiting_s(), self.now_s(), self._syncs.copy()
         last_began_s, last_ended_s = syncs[-1]
         if now_s - last_ended_s > _FRESH_S:
             return waiting_s or None
-        # A large write may take long on a disk that serves later ones promptly.
+        # Ignore an unfinished write if an fsync that began after it has already ended. A large
+        # write may take long on a disk that serves other calls promptly.
         if waiting_s < STALL_S and last_began_s > now_s - waiting_s:
             waiting_s = 0.0
         took_s = sorted(ended - began for began, ended in syncs if began > -inf)

@@ -1,15 +1,19 @@
 """The driver: serves sockets, timers and the commit loop, and enters trio only when trio has work.
 
-An event wakes its node about five times and needs no task for any of it, so a pass of trio's
-scheduler at each wakeup would be wasted. The driver therefore does the waiting for trio:
+An event wakes its node about five times, and needs no task for any of it. A *pass* of trio's
+scheduler at each wakeup would be wasted. The driver therefore waits in trio's place, and works in
+*rounds*: it runs the callbacks of the readable sockets, gives the commit loop a turn, and waits
+again. It hooks into trio in two ways:
 
-- As trio's *clock*, it is asked how long to sleep until the next deadline, and answers "not at all".
-- As an *instrument*, it is called before each of trio's passes, and told when a task becomes ready.
-  It makes one round there, and goes on until a task is ready, the deadline comes, or a descriptor
-  of trio's is ready.
+- It is trio's *clock*. When trio asks how long to sleep until its next deadline, the driver notes
+  the deadline and answers zero, so that trio itself never blocks.
+- It is a trio *instrument*, which trio calls before each pass and whenever a task becomes ready.
+  Before a pass, the driver runs at least one round. It goes on until a task is ready, the deadline
+  comes, or one of trio's own descriptors is ready.
 
-Callbacks thus run outside of any task, as those of a host loop do in trio's guest mode. Guest mode
-itself waits in a second thread, which costs each of trio's wakeups two thread switches.
+Callbacks thus run outside of any task, as those of a host loop do in trio's guest mode. We do not
+use guest mode, because it waits in a second thread, which adds two thread switches to each of
+trio's wakeups.
 
 Under a plain `trio.run`, as in simulations, tasks make the same calls; see `Clock.drive`.
 """
@@ -40,9 +44,11 @@ T = TypeVar("T")
 #: Does a bounded amount of work, and returns the wall time in ms at which there will be more.
 Turn: TypeAlias = Callable[[], float]
 
-#: The longest time between trio's passes. Only a pass notices a deadline that a callback has set.
+#: The longest time between trio's passes. If a callback sets a trio deadline, the driver learns of
+#: it only at the next pass.
 _PASS_EVERY_S: Final = 0.5
-#: Converting the same wall time to the monotonic clock twice gives results this far apart.
+#: Converting the same wall time to the monotonic clock twice gives results up to this far apart.
+#: The alarm is not set again for so small a difference.
 _JITTER_S: Final = 50e-6
 
 
@@ -57,9 +63,9 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
         self._alarm = alarm
         #: The time spent waiting for work.
         self.idle_s = 0.0
-        #: The busy time, which is the time less `idle_s`, of the next garbage collection.
+        #: When the next garbage collection is due, in busy time: the monotonic time less `idle_s`.
         self._collect_s = -inf
-        #: Signals to set at a time, for `ticks.wait_until`.
+        #: The signals of the tasks in `ticks.wait_until`, each with the monotonic time to set it.
         self.sleepers: dict[Signal, float] = {}
         #: When trio's next pass is due.
         self._pass_s = -inf
@@ -85,11 +91,13 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
 
     @override
     def deadline_to_sleep_time(self, deadline: float) -> float:
+        """Note when trio needs its next pass, and return 0, because the driver does the waiting."""
         self._pass_s = min(deadline, time.monotonic() + _PASS_EVERY_S, *self.sleepers.values())
         return 0
 
     @override
     def task_scheduled(self, task: trio.lowlevel.Task) -> None:
+        """End the present rounds, so that trio can run the task that has become ready."""
         self._pass_s = -inf
 
     def trio_has_input(self) -> bool:
@@ -99,10 +107,12 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
 
     @override
     def before_io_wait(self, timeout: float) -> None:
+        """Run rounds until trio has work. Then collect garbage if due, and wake the due sleepers."""
         try:
             self._run_rounds()
         except Exception as error:
-            # Trio only disables a failed instrument. The node would then spin, and serve nobody.
+            # Crash the process. Trio would merely disable an instrument that raises, and the node
+            # would then spin without serving anybody.
             trio.lowlevel.current_trio_token().run_sync_soon(_crash, error)
             raise
         now_s = time.monotonic()
@@ -114,6 +124,12 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
                 signal.set()
 
     def _run_rounds(self) -> None:
+        """Serve readable sockets and call the turn function, until trio needs a pass.
+
+        Between two rounds this blocks in epoll, with the alarm set for the next turn or the next
+        pass, whichever comes first. An exception from a round is handed to the task that called
+        `drive`.
+        """
         poller, alarm, now = self.poller, self._alarm, time.monotonic
         ready = poller.poll(0)
         while True:
@@ -137,7 +153,7 @@ class Driver(trio.abc.Clock, trio.abc.Instrument):
 
 
 def run(main: Callable[[], Awaitable[T]]) -> T:
-    """Call `main` as `trio.run` does, but under a driver."""
+    """Call `main` as `trio.run` does, but under a driver if the system supports one."""
     with ExitStack() as stack:
         poller = stack.enter_context(closing(Poller()))
         if not (known := _epoll_descriptors()):
@@ -148,9 +164,10 @@ def run(main: Callable[[], Awaitable[T]]) -> T:
         driver = Driver(poller, stack.enter_context(closing(Alarm(poller))))
 
         async def attach() -> T:
-            # Trio waits in one epoll instance, but does not tell its descriptor.
-            [trios] = _epoll_descriptors() - known
-            poller.add(trios, driver.trio_has_input, edge_triggered=False)
+            # Trio does not expose its epoll descriptor, so find the one that appeared when it
+            # started.
+            [trio_epoll_fd] = _epoll_descriptors() - known
+            poller.add(trio_epoll_fd, driver.trio_has_input, edge_triggered=False)
             CURRENT_POLLER.set(poller)
             trio.lowlevel.add_instrument(driver)
             return await main()
@@ -173,6 +190,7 @@ def _no_turn() -> float:
 
 
 def _epoll_descriptors() -> set[int]:
+    """Return the process's open epoll descriptors. The set is empty without Linux's /proc."""
     found = set()
     for link in Path("/proc/self/fd").glob("*"):
         with suppress(OSError):  # The descriptor of the listing itself is closed by now.

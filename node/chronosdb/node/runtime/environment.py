@@ -54,9 +54,10 @@ class Threads(Protocol):
         ...
 
     def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:
-        """Run `write` in a thread, one at a time, and then call `done` on the event loop.
+        """Run `write` in a thread, and then call `done` on the event loop. One commit runs at a time.
 
-        With `block`, the event loop stands still for a few ms, or until `done` has been called.
+        With `block`, the event loop waits a few milliseconds for the thread. If the write ends
+        within that time, `done` is called before this returns.
         """
         ...
 
@@ -65,11 +66,18 @@ class Threads(Protocol):
         ...
 
     def start_sync(self, file: File, done: OnEnded) -> bool:
-        """Begin an fdatasync without a thread, one at a time. Return False if none began."""
+        """Begin an fdatasync without a thread, and call `done` on the event loop when it has ended.
+
+        One such sync runs at a time. Return False if it could not be started.
+        """
         ...
 
     def read_briefly(self, read: Callable[[], None]) -> None:
-        """Make a read for the event loop. Raise ReadNeeded, which completes it, rather than wait."""
+        """Run `read` for code on the event loop, which blocks for it only briefly.
+
+        Raises:
+            ReadNeeded: the read is slow. Awaiting the exception's `read` completes it.
+        """
         ...
 
 
@@ -121,12 +129,13 @@ class TcpNetwork(Network):
     """The network implementation that uses real TCP sockets."""
 
     def __init__(self) -> None:
-        #: Apart from trio's, so that stalled lookups for users cannot keep a node from its peers.
+        #: `resolve` has a thread limit of its own. If it shared trio's, stalled lookups of users'
+        #: hosts could keep the node from resolving its peers.
         self._lookups = trio.CapacityLimiter(_LOOKUPS_MAX)
 
     @override
     async def listen(self, host: str, port: int) -> Listeners:
-        return [TcpListener(one) for one in await open_listeners(host, port)]
+        return [TcpListener(listener) for listener in await open_listeners(host, port)]
 
     @override
     async def open_stream(self, host: str, port: int) -> trio.abc.HalfCloseableStream:
@@ -195,7 +204,7 @@ class Environment:
     discard_views: Callable[[str], None] = _destroy_level_kv
     #: Inside this context, a fatal signal such as SIGBUS leaves a report in the file at a path.
     record_crashes: Callable[[str], AbstractContextManager[object]] = _record_crashes
-    #: Times the writes to `disk` in an environment that `watched` has returned.
+    #: Times the writes to `disk`. It sees them only in an environment that `watched` has returned.
     disk_watch: DiskWatch = field(default_factory=DiskWatch, kw_only=True)
 
     def watched(self) -> Environment:

@@ -1,8 +1,9 @@
 """Garbage collector and allocator tuning for a node's large, long-lived heap.
 
 With a thousand partitions a full collection takes a third of a second, during which nothing runs
-and no heartbeat is sent. Whatever comes and goes must therefore leave no reference cycle behind;
-tests/growth checks that.
+and no heartbeat is sent. We therefore make full collections rare. In return, objects that come and
+go, such as connections and partitions, must leave no reference cycle behind; tests/growth checks
+that.
 """
 
 from __future__ import annotations
@@ -15,12 +16,14 @@ from typing import Final, ParamSpec
 
 P = ParamSpec("P")
 
-#: Allocations per young collection, then younger collections per older one. Cached records
-#: survive, so the first two numbers set the usual pause: a few milliseconds.
+#: The arguments of `gc.set_threshold`: allocations per young collection, and then collections of
+#: each generation per collection of the next. Cached records survive the young collections, so the
+#: first two numbers set the usual pause, which is a few milliseconds.
 _THRESHOLDS: Final = (1000, 2, 1500)
 #: The event loop's busy time between calls of `collect_young`.
 YOUNG_EVERY_S: Final = 0.1
-#: Those calls count towards a full collection, which must stay as rare: after 1,000 busy seconds.
+#: The thresholds while `collect_young` is in use. Its calls count towards a full collection, so the
+#: last threshold is higher, to keep those as rare: one per 1,000 busy seconds.
 _THRESHOLDS_WITH_CALLS: Final = (*_THRESHOLDS[:2], 10_000)
 #: The parameter number in glibc's malloc.h.
 _M_ARENA_MAX: Final = -8
@@ -32,10 +35,11 @@ def collect_rarely() -> None:
 
 
 def collect_young() -> None:
-    """Collect the young generations before they grow large, in a process that collects rarely.
+    """Collect the two young generations. Do nothing unless `collect_rarely` was called.
 
-    Python counts allocations minus deallocations. A steady load frees as many objects as it creates,
-    so the new ones pile up unnoticed: with a thousand partitions, for a pause of 20 ms or more.
+    Python starts a collection when allocations minus deallocations reach a threshold. A steady load
+    frees as many objects as it creates, so the young generation grows without triggering one. With
+    a thousand partitions, the collection that comes at last would take 20 ms or more.
     """
     if gc.get_threshold()[0] == _THRESHOLDS[0]:
         gc.set_threshold(*_THRESHOLDS_WITH_CALLS)

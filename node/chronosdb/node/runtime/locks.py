@@ -12,16 +12,19 @@ K = TypeVar("K", bound=Hashable)
 
 
 class LogLock:
-    """A fair mutex that belongs to no task, so that one callback can take it and another free it.
+    """The lock of one log: a fair mutex that, unlike trio's, belongs to no task.
 
-    A callback only stages records in memory. A task may use the log's files, and so takes `files` too.
+    One callback can therefore take it, and another release it. It has two parts. A callback only
+    stages records in memory, and takes just the main part. A task may also use the log's files, so
+    `async with` takes both the main part and `files`.
     """
 
     def __init__(self) -> None:
-        #: A callback takes the free lock by setting this.
+        #: A callback takes the lock by checking that this is False, and setting it.
         self.is_held = False
         self._waiting = trio.lowlevel.ParkingLot()
-        #: Taken alone for work on the files during which records may be staged.
+        #: Guards the log's files. Background work, such as a sync, takes only this, so that records
+        #: can still be staged meanwhile.
         self.files = trio.Semaphore(1)
 
     def release(self) -> None:

@@ -1,4 +1,4 @@
-"""The two formats of the node's log. In neither can a client's text forge a line."""
+"""The text and JSON formats of the node's log. In neither can a client's text forge a line."""
 
 from __future__ import annotations
 

@@ -1,9 +1,12 @@
-"""Reads that synchronous code makes on the event loop, without letting a slow disk freeze it.
+"""Lets synchronous code on the event loop read from disk, without a slow disk freezing the loop.
 
-Such a read nearly always finds its page cached, but LevelDB cannot say so in advance. Inside an
-*attempt*, a thread therefore makes each read while the loop waits for it. If that takes long, the
-attempt is abandoned with `ReadNeeded`, and repeated once the read has ended. The results of all
-its reads are kept, so each attempt gets further than the last, however slow the disk or the CPU is.
+Such a read nearly always finds its page cached, but LevelDB cannot say so in advance. The code
+therefore runs as an *attempt*, during which a thread makes each read while the loop waits for it.
+If a read takes long, it raises `ReadNeeded`, which abandons the attempt. The caller awaits the end
+of that read, and then runs the code again from the start.
+
+The results of earlier reads are kept between attempts, so each attempt gets further than the last,
+however slow the disk or the CPU is.
 """
 
 from __future__ import annotations
@@ -26,19 +29,26 @@ class ReadNeeded(Exception):
 
 @final
 class KeptReads(dict[Hashable, Any]):
-    """What one piece of work has read so far. Each reader chooses its keys and checks its values."""
+    """The results that one piece of work has read so far, kept from one attempt to the next.
+
+    Each source of data stores its results under a key of its own choice, and must itself check
+    whether they are still current.
+    """
 
     __slots__ = ("attempts",)
 
     def __init__(self) -> None:
-        #: Changes with each attempt. Between two of them, other tasks may have written.
+        #: The number of attempts so far. When it has changed, other tasks may have written
+        #: meanwhile.
         self.attempts = 0
 
     def attempt(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Call `function`, which must be safe to abandon at any read and to call again.
+        """Call `function` as one attempt, in which its reads use and add to the kept results.
+
+        The function must be safe to abandon at any read, and to call again.
 
         Raises:
-            ReadNeeded: await its `read` before the next attempt.
+            ReadNeeded: a read is slow. Await the exception's `read` before the next attempt.
         """
         self.attempts += 1
         outer, CURRENT.reads = CURRENT.reads, self
@@ -52,12 +62,17 @@ class _Current(threading.local):
     reads: KeptReads | None = None
 
 
-#: The attempt that the calling thread is in. Outside of one, reads simply block.
+#: `CURRENT.reads` belongs to the calling thread's attempt. Outside of an attempt it is None, and
+#: reads simply block.
 CURRENT: Final = _Current()
 
 
 def once(key: Hashable, function: Callable[[], T]) -> T:
-    """Return a result that depends only on `key`. Later attempts keep it in place of its reads."""
+    """Call `function`, unless an earlier attempt of the same work has its result under `key`.
+
+    The result must depend only on `key`. As soon as the function returns, its result is kept in
+    place of the reads that it made.
+    """
     if (reads := CURRENT.reads) is None:
         return function()
     if isinstance(kept := reads.setdefault(key, KeptReads()), KeptReads):
@@ -74,7 +89,11 @@ def briefly(function: Callable[[*Ts], T], *args: *Ts) -> T:
 async def patiently(
     function: Callable[[*Ts], T], *args: *Ts, resumed: Callable[[], object] = object
 ) -> T:
-    """Make attempts until one succeeds. Other tasks run only between two, before `resumed`."""
+    """Call `function` in repeated attempts, awaiting each slow read, and return its result.
+
+    Other tasks can run only between two attempts. `resumed` is called before each further attempt,
+    and can raise if the work should not go on.
+    """
     reads = KeptReads()
     while True:
         try:

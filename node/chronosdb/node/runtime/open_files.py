@@ -16,7 +16,8 @@ else:
 
 logger = logging.getLogger(__name__)
 
-#: Connections leave 1/8 of the limit, within these bounds, to logs, views and peers.
+#: An eighth of the limit, within these bounds, is reserved for logs, views and peers. Client
+#: connections may not use it.
 _RESERVED_SHARE: Final = 8
 _RESERVED_MIN: Final = 32
 _RESERVED_MAX: Final = 4096

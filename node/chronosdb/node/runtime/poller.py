@@ -1,8 +1,8 @@
-"""Callbacks for readable sockets.
+"""Calls a callback whenever its socket is readable, without resuming a task.
 
-Trio rearms a socket in epoll and resumes a task for every read, which costs as much as handling a
-small request. Here sockets stay registered in a second epoll, for which the driver waits; or, if
-there is no driver, a single task.
+For every read, trio rearms the socket in epoll and resumes a task, which costs as much as handling
+a small request. Here sockets stay registered in a second epoll instance. The driver waits for that
+instance, or a single task does if there is no driver.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Defer: TypeAlias = Callable[[Callable[[], None]], None]
 
 @final
 class _Watch:
-    """A callback for a readable socket, and the task that waits for its last call."""
+    """A descriptor's callback, and the means to resume the watching task when the callback is done."""
 
     def __init__(self, on_readable: Callable[[], bool], defer: Defer = call) -> None:
         self.on_readable = on_readable
@@ -39,7 +39,7 @@ class _Watch:
 
 @final
 class _Selector:
-    """The system's selector, such as kqueue, in the place of epoll. It is only level-triggered."""
+    """Stands in for epoll on systems that lack it, using kqueue or the like. Level-triggered only."""
 
     def __init__(self) -> None:
         self._selector = selector = selectors.DefaultSelector()
@@ -63,17 +63,20 @@ class Poller:
         #: A receive buffer that all callbacks share.
         self.buffer = memoryview(bytearray(_BUFFER_BYTES))
         self._epoll = select.epoll() if hasattr(select, "epoll") else _Selector()
-        #: Invariant: the keys are the registered descriptors. One stays registered after its watch
-        #: has ended, because the next watch usually starts before more data arrives.
+        #: Invariant: the keys are the registered descriptors. None means that the watch has ended.
+        #: The descriptor then stays registered, because the next watch usually starts before more
+        #: data arrives.
         self._watches: dict[int, _Watch | None] = {}
-        #: Returns the ready descriptors, for `serve`. Given -1 instead of 0, it waits for one.
+        #: `poll(0)` returns the ready descriptors, for `serve`. `poll(-1)` waits until there is
+        #: one.
         self.poll = self._epoll.poll
         self.close = self._epoll.close
 
     def add(self, fd: int, on_readable: Callable[[], bool], *, edge_triggered: bool) -> None:
         """Watch a descriptor without a task. `on_readable` must return True, and never raise.
 
-        If `edge_triggered`, it is called once for each signal, and so need not read the descriptor.
+        With `edge_triggered`, the callback is called once each time the descriptor is signalled,
+        and so need not read from it.
         """
         self._epoll.register(fd, _READABLE | (_EDGE_TRIGGERED if edge_triggered else 0))
         self._watches[fd] = _Watch(on_readable)
@@ -81,7 +84,8 @@ class Poller:
     async def watch(self, fd: int, on_readable: Callable[[], bool], defer: Defer = call) -> None:
         """Call `on_readable` in each turn in which `fd` is readable, until it returns False.
 
-        Its exceptions are raised here. `forget` must be called before the descriptor is closed.
+        An exception from the callback is raised here. When the callback is done, `defer` decides
+        when this task resumes. `forget` must be called before the descriptor is closed.
         """
         assert self._watches.get(fd) is None, "only one task may read from a socket"
         if fd not in self._watches:
@@ -96,7 +100,7 @@ class Poller:
             try:
                 raise watch.error
             finally:
-                watch.error = None  # Its traceback refers to the watch.
+                watch.error = None  # Break a cycle: the traceback refers to the watch.
 
     def forget(self, fd: int) -> None:
         """Unregister a descriptor. A task that is watching it gets trio.ClosedResourceError."""

@@ -31,7 +31,7 @@ Receiver: TypeAlias = Callable[[bytes | bytearray | memoryview], bool]
 
 
 class Stream(trio.abc.HalfCloseableStream):
-    """A connection that also supports non-blocking sends."""
+    """A connection that can also send without blocking, and receive through a callback."""
 
     def send_now(self, data: bytes | memoryview) -> int:
         """Send as much of `data` as possible without blocking; return the number of bytes sent.
@@ -43,10 +43,11 @@ class Stream(trio.abc.HalfCloseableStream):
         return 0
 
     async def receive_while(self, receiver: Receiver, defer: Defer = call) -> bool:
-        """Pass received data to `receiver` until it returns False; it may run in another task.
+        """Pass received data to `receiver` until it returns False. Return False if the stream ends.
 
-        Returns False if the stream ended first. The receiver's exceptions are raised here. A
-        stream that runs the receiver elsewhere lets `defer` decide when this task resumes.
+        The receiver's exceptions are raised here. A stream may call the receiver from the poller
+        instead of from this task. When the receiver is done, such a stream lets `defer` decide when
+        this task resumes.
         """
         del defer
         while data := await self.receive_some(4 * _READ_BYTES):
@@ -67,7 +68,10 @@ class Stream(trio.abc.HalfCloseableStream):
         return ""
 
     def host_answers(self) -> bool | None:
-        """Return whether the other side's kernel acknowledges what is sent; None if unknown."""
+        """Return whether the other side's kernel acknowledges what is sent, or None if unknown.
+
+        This tells a stalled process, whose kernel still answers, from a host that is down.
+        """
         return None
 
     def certificate_name(self) -> str | None:
@@ -197,7 +201,10 @@ class TcpStream(Stream):
         await trio.lowlevel.checkpoint()
 
     def _open_fd(self) -> int:
-        """Return the descriptor to wait for. Given -1, trio would keep the waiter for good."""
+        """Return the socket's descriptor, or raise ClosedResourceError if the socket is closed.
+
+        A closed socket's descriptor is -1. If we waited for that, trio would never drop the waiter.
+        """
         if (fd := self._socket.fileno()) == -1:
             raise trio.ClosedResourceError("the connection was closed locally")
         return fd

@@ -2,6 +2,9 @@
 
 Trio's pool doubles the interpreter time per call (a limiter checkpoint, a context copy, a lock and
 a result task), which adds directly to the latency of a single publish.
+
+Besides calls from tasks, the pool serves two needs of callbacks: the journal's commits, and the
+reads that `loop_reads.py` describes.
 """
 
 from __future__ import annotations
@@ -31,14 +34,15 @@ Ts = TypeVarTuple("Ts")
 
 #: Maximum concurrent calls; further calls wait.
 _THREADS: Final = 40
-#: How long the event loop stands still for a read whose caller has to be called again otherwise.
+#: How long the event loop blocks for a read in an attempt, before it abandons the attempt.
 _READ_MS: Final = 20
-#: The same for a read that a task awaits.
+#: How long the event loop blocks for a read that a task awaits.
 _AWAITED_READ_MS: Final = 5
-#: The same for a commit.
+#: How long the event loop blocks for a commit that is expected to be quick.
 _COMMIT_MS: Final = 5
-#: The same for a slow commit to reach its fsync. Beside a busy event loop, the thread would wait a
-#: switch interval for the GIL before its write, and another after it.
+#: How long the event loop pauses after starting a slow commit, so that the thread can reach its
+#: fsync. Beside a busy event loop, the thread would wait one switch interval for the GIL before its
+#: write, and another after it.
 _HEAD_START_S: Final = 0.00005
 #: How long a thread may hold the GIL while another waits. With the default of 5 ms, checkpoint
 #: threads delay the event loop, and a busy loop delays threads that return from fsync.
@@ -71,11 +75,12 @@ class WorkerThreads:
         self._slots = trio.Semaphore(_THREADS)
         #: Idle threads, most recently used last. Invariant: every other thread is running a call.
         self._idle: list[_Worker] = []
-        #: The thread of the event loop's read under way, until that is seen to end. There is at
-        #: most one, so that a hung disk holds one thread however many requests need it.
+        #: The thread that is making a slow read for the event loop, until we see that read end.
+        #: There is at most one, so that a hung disk holds one thread however many requests need the
+        #: disk.
         self._reader: _Worker | None = None
         self._is_reader_awaited = False
-        #: Gives the tasks that wait for a read their turns.
+        #: Lets the tasks that wait for slow reads go one at a time.
         self._waiting_reads = trio.Lock()
         #: The thread for commits, and the commit under way.
         self._committer: _Worker | None = None
@@ -94,7 +99,7 @@ class WorkerThreads:
             self._slots.release()
 
     async def run_urgent(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
-        """Run `function(*args)` in a thread beyond the limit. Only a few tasks may do this."""
+        """Like `run`, but without waiting for the limit on threads. Only a few tasks may use this."""
         return await self._run(function, args)
 
     def start_commit(self, write: Callable[[], None], done: OnEnded, *, block: bool) -> None:
@@ -112,7 +117,7 @@ class WorkerThreads:
             select.select((), (), (), _HEAD_START_S)  # `time.sleep` fails under libfaketime.
 
     def _report(self, block_ms: int = 0) -> bool:
-        """Report the end of the commit, if it ends within `block_ms`."""
+        """Call the commit's `done` if it ends within `block_ms`. Return True, for the poller."""
         assert self._committer is not None
         if self._commit is not None and self._committer.has_ended(block_ms):
             call, done = self._commit
@@ -136,10 +141,11 @@ class WorkerThreads:
         return True
 
     def read_briefly(self, read: Callable[[], None]) -> None:
-        """Run `read` in a thread, and block for it briefly.
+        """Run `read` in a thread, and block the event loop for it briefly.
 
         Raises:
-            ReadNeeded: it has not returned, or could not begin. Awaiting that completes it.
+            ReadNeeded: the read is still running, or an earlier slow read kept it from starting.
+                Awaiting the exception's `read` completes it.
         """
         call = _Call(read, ())
         if not (self._has_read_ended() and self._start_read(call, _READ_MS)):
@@ -147,12 +153,14 @@ class WorkerThreads:
         call.outcome()
 
     def _has_read_ended(self) -> bool:
+        """Return whether no slow read is running. If one has just ended, mark its thread idle."""
         if self._reader is not None and not self._is_reader_awaited and self._reader.has_ended(0):
             self._idle.append(self._reader)
             self._reader = None
         return self._reader is None
 
     def _start_read(self, call: _Call, block_ms: int) -> bool:
+        """Start a read in a thread, and return whether it ended within `block_ms`."""
         worker = self._idle.pop() if self._idle else _Worker()
         call.is_started = True
         worker.start(call)
@@ -163,6 +171,7 @@ class WorkerThreads:
         return has_ended
 
     async def _complete_read(self, call: _Call) -> None:
+        """Wait for a read that raised ReadNeeded. If it has not started, start it in its turn."""
         async with self._waiting_reads:
             await self._wait_for_reader()
             if not (call.is_started or self._start_read(call, _AWAITED_READ_MS)):
@@ -170,6 +179,7 @@ class WorkerThreads:
         call.outcome()
 
     async def _wait_for_reader(self) -> None:
+        """Wait, without blocking the event loop, until no slow read is running."""
         while not self._has_read_ended():
             assert self._reader is not None
             self._is_reader_awaited = True
@@ -249,7 +259,7 @@ class _Worker:
         return bool(self._ended.poll(block_ms) and os.read(self.ended_fd, len(_ENDED)))
 
     async def wait(self) -> None:
-        """Wait for the end of the call."""
+        """Wait for the end of the call, even if cancelled."""
         try:
             await trio.lowlevel.wait_readable(self.ended_fd)
         except trio.Cancelled:  # Disk I/O cannot be cancelled; trio re-raises at the next await.
@@ -259,6 +269,7 @@ class _Worker:
 
 
 def _serve(calls: queue.SimpleQueue[_Call | None], ended_fd: int, signal_fd: int) -> None:
+    """Run a worker thread: make each queued call and signal its end, until None arrives."""
     while (call := calls.get()) is not None:
         call.run()
         del call  # An idle thread must not keep the call alive.

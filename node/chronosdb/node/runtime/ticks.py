@@ -1,4 +1,4 @@
-"""Waits for periodic tasks, whose wakeups are most of a quiet node's CPU time."""
+"""Cheap waits for periodic tasks, whose wakeups take most of a quiet node's CPU time."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ def next_tick_s(interval_s: float) -> float:
 
 
 async def wait_until(deadline_s: float, signal: Signal | None = None) -> None:
-    """Wait for a time or a signal. Under a driver this needs no cancel scope, and no exception.
+    """Wait until `deadline_s` on trio's clock, or until `signal` is set.
 
-    The driver searches its sleepers one by one, so this is for a node's tasks, not a partition's.
+    Under a driver this is cheaper than a trio timeout, because it needs no cancel scope and raises
+    no exception. But the driver scans all such waiters at every pass, so use this only in tasks
+    that exist once per node, not once per partition.
     """
     signal = signal or Signal()
     if (driver := current_driver()) is None:

@@ -1,14 +1,18 @@
 """Decides what time it is, and how far that can be trusted (guarantee I28). No I/O.
 
-*Steady time* counts from boot, includes suspends, and cannot be set. Every other clock is an *offset*
-from it, and a *step* is a change of the system clock's offset by more than `max_skew_ms`.
+*Steady time* counts from boot, includes suspends, and cannot be set. Every other clock is described
+by its *offset* from steady time. A *step* is a change of the system clock's offset by more than
+`max_skew_ms`. A *vote* is a reading of the clock of one of the cluster's Raft voters.
 
-The *node's time* fires events. It is the system clock, except that after a step it continues from
-the previous time until the hold is over and, in a cluster, the voters' clocks confirm the new one.
-The hold ends early if a majority's node time has the new value, as it does after this machine's pause.
+The *node's time* fires events. It normally follows the system clock. After a step, it instead runs
+on from its previous value until the new time is accepted. In a cluster, the votes must confirm the
+new time. A step forward must also last for the *hold*, `hold_ms`, unless a majority of the voters
+already uses the new time, as when only this machine was paused. A jump of the node's time is a
+*move*.
 
-*Trusted time* decides what is deleted. It is the node's time without the moves forward that have not
-yet stood for `trust_after_ms` of uptime. Downtime is such a move: a wrong clock at boot looks the same.
+*Trusted time* decides what is deleted. It is the node's time without the moves forward that have
+not yet lasted for `trust_after_ms` of uptime. Downtime counts as a move forward, because a clock
+that is wrong at boot looks the same.
 """
 
 from __future__ import annotations
@@ -23,9 +27,9 @@ from msgspec import Meta
 CREDIBLE_STEP_MS: Final = 90 * 24 * 3_600_000
 #: How long a starting node waits for a further voter to decide between clocks that disagree.
 _TIE_MS: Final = 3000
-#: How long after a step a relative time waits for the voters' clocks.
+#: For this long after a step, a request with a relative time waits for the voters' clocks.
 _VOTES_MS: Final = 1000
-#: Further moves are merged into the last.
+#: The most untrusted moves that are kept. Further ones are merged into the last.
 _MOVES_MAX: Final = 32
 
 #: A stored number. The bounds keep the sums of a damaged file within a log's 64-bit times.
@@ -47,12 +51,12 @@ class Move(NamedTuple):
 
     from_ms: _StoredMs
     by_ms: _StoredMs
-    #: The uptime at which it will be.
+    #: The uptime at which the move becomes trusted.
     until_ms: _StoredMs
 
 
 class SavedTime(NamedTuple):
-    """What a node remembers over a restart."""
+    """The timekeeper's state that a node saves for its next start."""
 
     now_ms: _StoredMs
     #: Summed over restarts.
@@ -61,7 +65,7 @@ class SavedTime(NamedTuple):
 
 
 class Vote(NamedTuple):
-    """The bounds of the offset of a voter's system clock, or of its node's time."""
+    """Bounds on the offset of a voter's system clock or node time from our steady time."""
 
     low_ms: int
     high_ms: int
@@ -80,25 +84,28 @@ class Timekeeper:
         #: The offsets of the node's time and of the system clock.
         self.offset_ms = self.system_offset_ms = offset_ms
         self.follows_system = False
-        #: Whether the node's time may be acted on, and whether it is more than a lower bound.
+        #: `is_known`: the node's time may be acted on. `_is_confirmed`: it is also accepted as
+        #: right, rather than being a lower bound taken from voters that disagree.
         self.is_known = self._is_confirmed = False
         self._first_offset_ms = offset_ms
         #: The number of steps since the start, and the size and steady time of the last.
         self.steps = self.last_step_ms = 0
         self._stepped_ms = steady_ms
-        #: Invariant: all were requested after the last step.
+        #: The voters' system clocks. Invariant: all were requested after our last step.
         self._votes: dict[str, Vote] = {}
-        #: The same for the voters' node times, which nodes before 0.6.0 do not report.
+        #: Likewise the voters' node times. Nodes before 0.6.0 do not report those.
         self._time_votes: dict[str, Vote] = {}
         self._majority = 1
         self._tied_ms: int | None = None
-        #: Oldest first. Invariant: all have the same direction.
+        #: The moves that are not trusted yet, oldest first. Invariant: all have the same direction.
         self._moves: list[Move] = []
-        #: The untrusted moves forward that the last move back has cancelled, as one.
+        #: The untrusted moves forward that the last move back has cancelled, merged into one. Its
+        #: `from_ms` tells when the clock went wrong.
         self.undone: Move | None = None
         #: Grows with each step and each move, and when a move becomes trusted.
         self.changes = 0
-        #: The sum of the node time's jumps forward since it was known. No time has passed in them.
+        #: The sum of the node time's jumps forward since it became known. No real time passed in
+        #: them.
         self.skipped_ms = 0
         self.observe(steady_ms, offset_ms)
 
@@ -114,13 +121,13 @@ class Timekeeper:
 
     @property
     def incredible_ms(self) -> int:
-        """How far the node's time has jumped since the start, if that much cannot have passed."""
+        """How far the node's time has jumped forward since the start, if over 90 days; otherwise 0."""
         ahead_ms = self.offset_ms - self._first_offset_ms
         return ahead_ms if ahead_ms > CREDIBLE_STEP_MS else 0
 
     @property
     def floor_ms(self) -> int:
-        """The time from which the node has moved back, until that is trusted; otherwise 0."""
+        """The node's time just before it moved back, while that move is untrusted; otherwise 0."""
         return max((move.from_ms for move in self._moves if move.by_ms < 0), default=0)
 
     @property
@@ -145,6 +152,7 @@ class Timekeeper:
 
     @property
     def _behind_ms(self) -> int:
+        """The total size of the moves back that are not trusted yet."""
         return max(0, -sum(move.by_ms for move in self._moves))
 
     @property
@@ -152,7 +160,11 @@ class Timekeeper:
         return self._steady_ms - self._started_ms + (self._saved.uptime_ms if self._saved else 0)
 
     def observe(self, steady_ms: int, offset_ms: int) -> None:
-        """Take a reading of the system clock."""
+        """Process a reading of the system clock, given as its offset from `steady_ms`.
+
+        Moves that have lasted long enough become trusted. If the reading shows a step, the node's
+        time stops following the system clock, and the earlier votes are discarded.
+        """
         self._steady_ms = steady_ms
         while self._moves and self._moves[0].until_ms <= self._uptime_ms:
             del self._moves[0]
@@ -180,7 +192,11 @@ class Timekeeper:
         voters: Collection[str],
         node_time: Vote | None = None,
     ) -> None:
-        """Take a reading of a voter's clocks, which was requested at a steady time."""
+        """Record a voter's system clock and node time, which we requested at steady time `asked_ms`.
+
+        A vote that was requested before our last step is ignored. `voters` names all current
+        voters, and the votes of any others are dropped.
+        """
         if asked_ms >= self._stepped_ms:
             self._votes[voter] = vote
             self._time_votes.pop(voter, None)
@@ -193,8 +209,10 @@ class Timekeeper:
     def refutes(self, stamp_ms: int, created_ms: int) -> bool:
         """Tell whether a stored time in the future is wrong, rather than the node's time.
 
-        `created_ms` is when its topic or schedule was created. A time that precedes even that, and by
-        months, is more likely that of a dead battery.
+        `created_ms` is when the topic or schedule that stores it was created. If our clock is
+        earlier than that, and months behind the stored time, our clock is probably the wrong one,
+        as after a dead clock battery. Nothing is refuted while our time is unconfirmed, or has
+        recently moved back.
         """
         if not self._is_confirmed or self.now_ms < self.floor_ms:
             return False
@@ -202,15 +220,22 @@ class Timekeeper:
         return self.now_ms >= created_ms or stamp_ms - self.now_ms <= CREDIBLE_STEP_MS + undone_ms
 
     def saved(self) -> SavedTime:
-        """Return what the next start needs."""
+        """Return the state to save for the node's next start."""
         return SavedTime(self.now_ms, self._uptime_ms, list(self._moves))
 
     def _decide(self) -> None:
+        """Decide the node's time while it does not follow the system clock.
+
+        It follows the system clock again as soon as that is allowed. Until then, a running node
+        keeps its offset. A starting node adopts the voters' time, once they agree or `_TIE_MS` has
+        passed.
+        """
         if self._may_follow():
             self._move_to(self.system_offset_ms)
             self.follows_system = self._is_confirmed = True
         elif not self._is_confirmed and (reached_ms := self._reached_ms(self._votes)) is not None:
-            # With no time to continue from, take the voters'. The lower bound fires nothing early.
+            # A starting node has no time to continue from, so it takes the voters'. Using their
+            # lower bound means that nothing fires early.
             self._is_confirmed = self._is_agreed(reached_ms, self._votes)
             if self._tied_ms is None:
                 self._tied_ms = self._steady_ms
@@ -219,10 +244,16 @@ class Timekeeper:
                 self._move_to(reached_ms)
 
     def _may_follow(self) -> bool:
+        """Tell whether the node's time may follow the system clock again.
+
+        It may if the two agree. Otherwise a step forward waits for the hold, and in a cluster the
+        voters' system clocks must confirm ours.
+        """
         ahead_ms = self.system_offset_ms - self.offset_ms
         if self._is_confirmed and abs(ahead_ms) <= self.options.max_skew_ms:
             return True
-        # A step that ends nearer to the time from which the node has moved back is a correction.
+        # A step forward that mostly undoes an untrusted move back is a correction, and is not held.
+        # That is so if it ends nearer to the time before the move than to the node's time.
         is_ahead = ahead_ms > 2 * self._behind_ms
         if self._is_confirmed and is_ahead and self.since_step_ms < self.options.hold_ms:
             return self._is_agreed(self.system_offset_ms, self._time_votes)
@@ -241,6 +272,11 @@ class Timekeeper:
         return min(not_ahead, not_behind) >= self._majority
 
     def _move_to(self, offset_ms: int) -> None:
+        """Set the offset of the node's time, and record the jump as an untrusted move.
+
+        The first call makes the time known. It restores the moves saved by the last run, and counts
+        the downtime since then as another move.
+        """
         by_ms = offset_ms - self.offset_ms
         self.offset_ms = offset_ms
         if self.is_known:
@@ -251,7 +287,8 @@ class Timekeeper:
             return
         self.is_known = True
         if self._saved is not None:
-            latest_ms = self._uptime_ms + self.options.trust_after_ms  # It may have been lowered.
+            # `trust_after_ms` may have been lowered since the moves were saved.
+            latest_ms = self._uptime_ms + self.options.trust_after_ms
             self._moves = [
                 move._replace(until_ms=min(move.until_ms, latest_ms)) for move in self._saved.moves
             ]

@@ -1,7 +1,9 @@
-"""The view store, with the event loop's reads made by a thread and kept; see `loop_reads`.
+"""A wrapper of the view store that implements the attempts of `loop_reads.py`.
 
-A kept row is read again only if it has been written since. To tell, the store notes each finished
-write in a linked list, of which only the part after the oldest unfinished reader stays in memory.
+Inside an attempt, a thread makes each read, and the rows are kept for the next attempt. A kept row
+is read again only if it has been written since. To know that, each finished write is appended to a
+linked list, and each reader points to the last write that it has seen. Nothing else refers to the
+older entries, so they are freed as soon as no unfinished reader needs them.
 """
 
 from __future__ import annotations
@@ -20,14 +22,15 @@ from chronosdb.wal import KeyValue
 
 Row = tuple[bytes, bytes]
 
-#: The most keys, and the most consecutive rows, in one read. Other readers take turns between two.
+#: The most keys, and the most rows of a scan, in one read. Longer requests are split, so that other
+#: readers get a turn in between.
 _KEYS_MAX: Final = 32
 _ROWS_MAX: Final = 256
 
 
 @dataclass
 class _Write:
-    """A finished write below `prefix`: to single keys, or to those from `start` up to `stop`."""
+    """A finished write in the namespace `prefix`: to `keys`, or to the range [start, stop)."""
 
     prefix: bytes = b""
     keys: Sequence[bytes] = ()
@@ -40,7 +43,7 @@ class _Write:
         return sorted(self.prefix + key for key in self.keys)
 
     def touches(self, low: bytes, high: bytes) -> bool:
-        """Tell whether this may have changed a key from `low` up to `high`, prefixes included."""
+        """Tell whether this write may have changed a key in [low, high). Both include their prefix."""
         if self.start is not None:
             return self.prefix + self.start < high and low < _end(self.prefix, self.stop)
         at = bisect_left(self._sorted, low)
@@ -48,7 +51,7 @@ class _Write:
 
 
 class _Step(NamedTuple):
-    """One read of a scan."""
+    """One read of a scan: at most `limit` rows from the range [start, stop)."""
 
     start: bytes
     stop: bytes | None
@@ -59,7 +62,7 @@ class _Step(NamedTuple):
 class _Kept:
     """What one piece of work has read from one namespace. The reading thread fills it."""
 
-    #: The rows reflect this write and all earlier ones, as of this attempt.
+    #: The last write that the kept rows are known to reflect, and the attempt that checked this.
     seen: _Write
     attempt: int
     values: dict[bytes, bytes | None] = field(default_factory=dict)
@@ -81,15 +84,17 @@ class _Kept:
 
 @dataclass(slots=True)
 class _Database:
-    """What all namespaces of one store share."""
+    """The state that all namespaces of one store share."""
 
     watch: DiskWatch
     last_write: _Write = field(default_factory=_Write)
     writing: threading.Lock = field(default_factory=threading.Lock)
-    #: Held during a read for the event loop, which may outlive its caller but not the database.
+    #: Held during a read for the event loop. The read may outlive its caller, so `close` takes this
+    #: lock to wait for it.
     reading: threading.Lock = field(default_factory=threading.Lock)
 
     def wrote(self, write: _Write) -> None:
+        """Append a finished write to the linked list. Any thread may call this."""
         with self.writing:
             self.last_write.next = self.last_write = write
 
@@ -158,6 +163,7 @@ class WatchedViews:
                 self._store.close()
 
     def _kept(self, reads: KeptReads) -> _Kept:
+        """Return the rows kept from this namespace, without those written since the last attempt."""
         kept: _Kept | None = reads.get(self)
         if kept is None:
             kept = reads[self] = _Kept(self._database.last_write, reads.attempts)
@@ -167,14 +173,17 @@ class WatchedViews:
         return kept
 
     def _look_up(self, keys: list[bytes], values: dict[bytes, bytes | None]) -> None:
-        keys = [key for key in keys if key not in values]  # Several callers may have waited for it.
+        """Read the keys that `values` still lacks into it. This runs in the reading thread."""
+        # Another read may have fetched some of the keys while this one waited for its turn.
+        keys = [key for key in keys if key not in values]
         values.update(zip(keys, self._store.get_many(keys), strict=True))
 
     def _in_steps(self, step: _Step, steps: dict[_Step, list[Row]]) -> Iterator[Row]:
-        """Yield a range of rows, reading further ahead the more of them are wanted.
+        """Yield a range of rows, reading it in steps that double in size up to `_ROWS_MAX`.
 
-        Two steps may see the store before and after a running checkpoint's write. That is harmless,
-        because the views hold all of that checkpoint's rows in memory until it has ended.
+        A running checkpoint may write between two steps, so that they see different states of the
+        store. That is harmless, because the views hold all of that checkpoint's rows in memory
+        until it has ended.
         """
         while True:
             if step not in steps:
@@ -190,5 +199,5 @@ class WatchedViews:
 
 
 def _end(prefix: bytes, stop: bytes | None) -> bytes:
-    """Return a full key that is not below the end of a range. No key is this long."""
+    """Return the full key at which a range ends. An open range gets a key above every real one."""
     return prefix + (b"\xff" * 1024 if stop is None else stop)
