@@ -151,7 +151,7 @@ class Follower:
                 self._wake.set()
 
     async def _apply(self) -> None:
-        """Apply records as they are committed. Raises CorruptRecord."""
+        """Apply committed records and delete old segments whenever woken. Raises CorruptRecord."""
         while True:
             self._is_task_idle = True
             try:
@@ -192,7 +192,11 @@ class Follower:
                 await self._checkpointer.save()
 
     def begin(self, epoch: int) -> BeginResult:
-        """Start a replication session with the leader. The caller holds the replica's lock."""
+        """Start a replication session with the leader. The caller holds the replica's lock.
+
+        The result describes this log's bounds and epochs, from which the leader finds the common
+        prefix.
+        """
         log = self._opened.log
         # Random, so that ids do not repeat after a restart.
         self._session = self._env.random.getrandbits(_SESSION_BITS) + 1
@@ -215,8 +219,9 @@ class Follower:
     def append_now(self, item: AppendItem, done: Callable[[AppendResult], None]) -> bool:
         """Stage the leader's records in the journal, and call `done` once they are durable.
 
-        This serves the usual append, which continues the log. For any other, return False and
-        change nothing. The caller checked the epoch, and that the replica's lock is free.
+        This is the fast path, without a task, for the usual append that continues the log. For any
+        other, or if the journal cannot take it, nothing changes and the result is False; the caller
+        then uses `append`. The caller has checked the epoch, and that the replica's lock is free.
         """
         log, raw = self._opened.log, item.raw
         is_next = item.session == self._session and self._agreed and item.lsn == log.end_lsn
@@ -263,6 +268,7 @@ class Follower:
         return AppendResult(status, item.epoch, log.end_lsn)
 
     async def _follow(self, item: AppendItem) -> Status:
+        """Store an append. A session's first append also makes this log match the leader's."""
         log = self._opened.log
         if not self._agreed:
             self._check_committed(item)
@@ -289,12 +295,14 @@ class Follower:
         return Status.AGAIN
 
     def _reject(self, why: str) -> Status:
+        """Log why an append is refused, and end the session so that the leader starts a new one."""
         logger.warning("partition %s: rejected records from the leader: %s", self._name, why)
         self.end_session()
         return Status.AGAIN
 
     @property
     def _committed_lsn(self) -> int:
+        """The highest LSN known to be committed, in this run or from the saved watermarks."""
         return max(self.high_watermark, self._watermarks.committed.value)
 
     def _check_committed(self, item: AppendItem) -> None:
@@ -331,6 +339,7 @@ class Follower:
             self._applier.forget()
 
     async def _save_tail(self, lsn: int) -> None:
+        """Save a copy of the records from `lsn` on, if they hold any changes to events."""
         saved = await self._env.threads.run(save_tail, self._plan, self._opened.log, lsn)
         if saved is not None:
             logger.warning(
@@ -340,7 +349,10 @@ class Follower:
             )
 
     async def _take(self, item: AppendItem) -> bool:
-        """Write and sync the records. Return False if the disk lacks space for some."""
+        """Write and sync the records. Return False if the disk lacks space for some.
+
+        A record that is too large for one append arrives in pieces, and is written with the last.
+        """
         self._pieces.append(item.raw)
         if not item.whole:
             return True
@@ -352,12 +364,13 @@ class Follower:
         return self._opened.log.end_lsn == item.lsn + len(raw)
 
     def _note_written(self, records: Sequence[Record]) -> None:
+        """Pass newly stored records to the history of epochs, and to the applier's cache."""
         for record in records:
             self._opened.epochs.note_record(record)
         self._applier.written(records)
 
     def _adopt_watermarks(self, item: AppendItem) -> None:
-        """Adopt the leader's high watermark and log start."""
+        """Adopt the leader's high watermark and log start, and apply newly committed records."""
         committed = min(item.high_watermark, self._opened.log.end_lsn)
         is_news = not self.has_caught_up or not (
             item.start_lsn == self._leader_start_lsn == self._rewritten_below_lsn
@@ -366,8 +379,8 @@ class Follower:
             self.has_caught_up = True
             if item.start_lsn > self._rewritten_below_lsn:
                 self._wake.set()
-            # Only after catching up: the live state of deleted segments is rewritten later in the
-            # log.
+            # Adopt the log start only after catching up. Retention copies the live state of deleted
+            # segments to the end of the log, and we must have those copies before we delete.
             self._leader_start_lsn = self._rewritten_below_lsn = item.start_lsn
         if committed > self.high_watermark:
             self.high_watermark = committed
@@ -377,7 +390,7 @@ class Follower:
                 self._plan.loop.chores.soon(self._apply_now)
 
     def _apply_now(self) -> None:
-        """Apply the committed records here if they are few, and leave all else to the task."""
+        """Apply cached committed records in this callback, and wake the task for any other work."""
         if self._is_task_idle and not self._checkpointer.is_lagging:
             with suppress(CorruptRecord):  # The task finds it too.
                 self._applier.apply_cached(self.high_watermark)
@@ -407,7 +420,8 @@ class Follower:
         """
         log, state = self._opened.log, self._opened.state
         if state.saved_lsn < self._leader_start_lsn <= state.applied_lsn:
-            await self.save()  # An idle partition does not come here after its next checkpoint.
+            # Checkpoint now. An idle partition would not call this again after its next checkpoint.
+            await self.save()
         limit_lsn = min(self._leader_start_lsn, state.saved_lsn)
         if limit_lsn < self._rewritten_below_lsn <= state.applied_lsn and not log.has_space():
             limit_lsn = self._rewritten_below_lsn
@@ -441,6 +455,7 @@ class Follower:
 
 
 def _drop(log: Log, carried: CarryIndex, gone: ObsoleteEntries, lsn: int) -> None:
+    """Delete the segments below `lsn`, and the index rows of their CARRY records. Blocking I/O."""
     log.sync()  # the rewritten live state must be durable first
     log.drop_before(lsn)
     if log.has_space():  # leftover rows are harmless

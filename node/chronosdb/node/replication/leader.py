@@ -33,16 +33,17 @@ from chronosdb.wire.errors import ChronosError, NotLeader
 
 logger = logging.getLogger(__name__)
 
-#: How often a leader that was elected during its node's start looks whether the time is known.
+#: How often a leader that was elected while its node starts checks whether the time is known yet.
 _CLOCK_POLL_S: Final = 0.02
 T = TypeVar("T")
 
 #: Time for a transfer target to catch up, and again for its election.
 _TRANSFER_S: Final = 1.0
-#: A transfer waits this long for the record of the leases. It only shortens the grace period.
+#: A transfer waits at most this long for the record of the leases. It can do without that record,
+#: which only shortens the next leader's grace period.
 _HANDOVER_S: Final = 0.25
 _POLL_S: Final = 0.005
-#: The ratio of response times at which a leader prefers its other follower.
+#: If the preferred follower responds this many times slower than the other, the two swap roles.
 _SLOWER: Final = 1.5
 
 
@@ -109,11 +110,12 @@ class Leadership(Replication, LeaderEpoch):
         followers = self._followers
         in_sync.streams = lambda node: node in followers and followers[node].streams
         self._senders: dict[str, Sender] = {}
-        #: The followers of an ISR of three, the one that commits usually wait for first.
+        #: The two followers of an ISR of three. Commits usually wait for the first; see `_spare`.
         self._preference: tuple[str, str] | None = None
         #: The assignment version for which the followers were set up.
         self._followers_version = in_sync.assignment.version
-        #: Set when replication advances or the epoch ends, until the partition is served.
+        #: Wakes `_begin` when replication advances or the epoch ends. Unused once the partition is
+        #: served.
         self._moved = Signal()
         self._error: ChronosError | None = None
         #: The fault that ended the epoch, if any: corruption, or no space for the EPOCH record.
@@ -238,6 +240,7 @@ class Leadership(Replication, LeaderEpoch):
             self._partition.stop()
 
     def _end(self) -> None:
+        """Stop offering the partition to clients, and call the `on_deposed` hook once."""
         if self._leads:
             assert self._partition is not None
             self._leads = False
@@ -278,6 +281,7 @@ class Leadership(Replication, LeaderEpoch):
         self._check()
 
     async def _change_log(self, change: Callable[[], T]) -> T:
+        """Run `change` in a thread while holding the log's lock."""
         async with self._plan.log_lock:
             return await self._plan.env.threads.run(change)
 
@@ -288,6 +292,7 @@ class Leadership(Replication, LeaderEpoch):
         return self.log.append([records.epoch_start(self._context.me, now_ms, self.epoch)])[0]
 
     async def _serve(self) -> None:
+        """Build the partition on the replica's state, and serve it until it stops or is deposed."""
         self._partition = partition = self._plan.serve(self._opened, self)
         partition.send_only_while(lambda: self._context.lease.held)
         await self._context.hooks.on_opened(partition)
@@ -316,11 +321,12 @@ class Leadership(Replication, LeaderEpoch):
             (sender.trail if follower.is_spare else sender.wake)(follower)
 
     def _spare(self) -> str | None:
-        """Return the one of two in-sync followers that the next commit can do without.
+        """Return the in-sync follower that the next commit can do without, or None.
 
-        Sending it fewer, larger requests saves a third of a cluster's work. Commits wait for the
-        preferred successor, unless it is clearly slower. Its log is then the longer one, so it wins
-        a failover, and leadership need not move a second time.
+        With two in-sync followers, a quorum needs only one. Sending the other fewer, larger
+        requests saves a third of a cluster's work. Commits wait for the preferred successor, unless
+        it is clearly slower. The successor's log is then the longer one, so it wins a failover, and
+        leadership need not move a second time.
         """
         if self._preference is None or self._isr.is_changing:
             return None
@@ -397,6 +403,7 @@ class Leadership(Replication, LeaderEpoch):
         self._move()
 
     def _move(self) -> None:
+        """Tell whoever waits for replication to check again: `_begin`, or later the committer."""
         if self._partition is None:
             self._moved.set()
         else:
@@ -408,10 +415,10 @@ class Leadership(Replication, LeaderEpoch):
         After a metadata change, the progress of followers outside the ISR is discarded: such a
         replica may have been deleted and recreated empty without this leader noticing.
         """
-        one, self._preference = self._isr.assignment, None
-        wanted = [n for n in one.replicas if n != self._context.me]
-        stay = wanted if one.version == self._followers_version else one.isr
-        self._followers_version = one.version
+        assignment, self._preference = self._isr.assignment, None
+        wanted = [n for n in assignment.replicas if n != self._context.me]
+        stay = wanted if assignment.version == self._followers_version else assignment.isr
+        self._followers_version = assignment.version
         for node in [node for node in self._followers if node not in stay]:
             self._senders[node].remove(self._followers.pop(node))
             self._isr.gone(node)
@@ -423,8 +430,8 @@ class Leadership(Replication, LeaderEpoch):
                 self._isr.grew(node, trio.current_time())
                 self._senders[node] = self._context.sender(node)
                 self._senders[node].add(self._followers[node])
-        others = [n for n in one.replicas if n in one.isr and n in self._followers]
-        if len(others) == len(one.isr) - 1 == 2:
+        others = [n for n in assignment.replicas if n in assignment.isr and n in self._followers]
+        if len(others) == len(assignment.isr) - 1 == 2:
             self._preference = others[0], others[1]
 
 

@@ -1,7 +1,12 @@
 """Sends the replication requests of all locally led partitions to one peer.
 
-Each turn puts the partitions that have something to send into one request. A partition has at most
-one request in flight, and idle partitions cost nothing.
+A *follower* here is the `FollowerProgress` of one partition's replica on that peer. Each turn puts
+the followers that have something to send into one request. A follower has at most one request in
+flight, and idle ones cost nothing.
+
+A send has one of three urgencies. `wake` sends in this turn or the next. `trail` briefly collects
+records for a *spare* follower, which the quorum does not need. `linger` waits longest, because the
+follower lacks no records, only the new high watermark or log start.
 """
 
 from __future__ import annotations
@@ -51,8 +56,9 @@ _LINGER_MS: Final = 250
 #: Records that no commit waits for are collected for this long, unless they reach this size.
 _TRAIL_MS: Final = 50
 _TRAIL_BYTES: Final = 32 * 1024
-#: With over two peers, they then join the peer's next request, or wait for this many periods in all,
-#: so that a node's requests do not multiply with its peers. A commit that still waits ends that.
+#: With more than two peers, such records wait for up to this many periods of `_TRAIL_MS`, so that a
+#: node's requests do not multiply with its peers. After the first period they join any other
+#: request to the peer. They wait no further if they could complete a commit.
 _TRAIL_PERIODS_MAX: Final = 4
 #: The weight of one request in the average response time.
 _WEIGHT: Final = 1 / 16
@@ -86,7 +92,7 @@ class Sender:
         self._calls = calls
         self._peers = peers
         self._options = options
-        #: An ordered set.
+        #: All followers on this peer, as an ordered set.
         self._followers: dict[FollowerProgress, None] = {}
         #: Followers with something to send, in the order in which they were woken.
         self._ready: dict[FollowerProgress, None] = {}
@@ -104,7 +110,7 @@ class Sender:
         self._numbers = count()
         #: The deadlines of the requests in flight, by their numbers.
         self._in_flight: dict[int, float] = {}
-        #: Whether those will be checked within `_CALL_S`.
+        #: Whether `_check_deadlines` is scheduled within `_CALL_S`.
         self._is_check_due = False
         self._reading = 0
         #: Replicas outside the ISR are throttled until this time.
@@ -151,6 +157,7 @@ class Sender:
                 self.wake(follower)
 
     def _end_trail(self) -> None:
+        """At the end of a period, send to the trailing followers or let them wait another period."""
         self._trail_periods += 1
         is_early = self._trail_periods < min(len(self._senders) // 2, _TRAIL_PERIODS_MAX)
         if is_early and not any(follower.could_end_a_commit for follower in self._trailing):
@@ -173,6 +180,7 @@ class Sender:
             self.wake(follower)
 
     def _schedule(self, follower: FollowerProgress, delay_s: float) -> None:
+        """Wake a follower after `delay_s`, unless it is already to be woken sooner."""
         due_s = self._now_s() + delay_s
         if follower.due_s is None or due_s < follower.due_s:
             follower.due_s = due_s
@@ -242,6 +250,7 @@ class Sender:
         return gathered
 
     def _begun(self, followers: Sequence[FollowerProgress], begun: BeginResponse | None) -> None:
+        """Pass each follower its answer to a `begin` request. None means that the request failed."""
         if begun is None or len(begun.answers) != len(followers):
             for follower in followers:
                 follower.failed()
@@ -252,6 +261,7 @@ class Sender:
         self._release(followers)
 
     async def _read_and_append(self, followers: Sequence[FollowerProgress]) -> None:
+        """Read in a thread the records of followers that are far behind, and then send the request."""
         for follower in followers:
             if follower.must_read_ahead:
                 try:
@@ -263,6 +273,10 @@ class Sender:
         self._agenda.soon(self._send)
 
     def _append(self, followers: Sequence[FollowerProgress]) -> None:
+        """Send one append request with the next records of each follower, up to `append_bytes`.
+
+        A follower that does not fit, or whose records cannot be read, is left for a later request.
+        """
         rows: list[tuple[FollowerProgress, AppendItem, int]] = []
         room = self._options.append_bytes
         for follower in followers:
@@ -288,6 +302,10 @@ class Sender:
         sent_s: float,
         appended: AppendResponse | None,
     ) -> None:
+        """Pass each follower its answer to an append request. None means that the request failed.
+
+        Each row has a follower, the item sent to it, and the end of the leader's log at that time.
+        """
         followers = [row[0] for row in rows]
         if appended is None or len(appended.answers) != len(rows):
             for follower in followers:
@@ -302,6 +320,7 @@ class Sender:
         self._release(followers)
 
     def _unreadable(self, follower: FollowerProgress, error: Exception) -> None:
+        """Restart the session of a follower whose next records could not be read from our log."""
         if isinstance(error, CorruptRecord):
             logger.warning(
                 "partition %s: cannot send a corrupt record to peer %s: %s",

@@ -1,4 +1,11 @@
-"""Operations that publish, look up, cancel and reschedule events."""
+"""Operations that publish, look up, cancel and reschedule events.
+
+Most come in two forms. The plain one, such as `publish`, awaits its result and forwards the request
+if another node leads the partition. The `submit_` form serves the native protocol: this node must
+be the leader, and the result goes to the callback `done`.
+
+`partitions` is the partition count by which the caller chose `partition`, or 0 to skip that check.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +31,7 @@ from chronosdb.wire.single import SingleEvent, single_event
 
 
 def _also_change(session: object, topic: str, *_: object, **__: object) -> tuple[Permission]:
+    """Return the further permission that a publish needs if it can cancel other events."""
     return (Permission(Action.CHANGE, on_topic(session, topic)),)
 
 
@@ -83,7 +91,7 @@ class EventOperations(BaseSession):
         acks: int | None = None,
         partitions: int = 0,
     ) -> events.PublishResult:
-        """Like `replace`, and have the events or their replacements due within `max_wait_ms`."""
+        """Like `replace`, but the events and their later replacements are due within `max_wait_ms`."""
         fields = topic, partition, memoryview(batch), token, acks, partitions
         return await self._reuse(m.Debounce(NO_REQUEST, *fields, max_wait_ms))
 
@@ -115,7 +123,10 @@ class EventOperations(BaseSession):
         waited_ms: int | None = None,
         max_wait_ms: int = 0,
     ) -> m.Published:
-        """Like `debounce`, and withdraw the replaced events that have fired; see the message."""
+        """Like `debounce`, but also withdraw replaced events that have fired and not been started.
+
+        `m.ReplaceUnstarted` explains `waited_ms`.
+        """
         fields = topic, partition, memoryview(batch), token, acks, partitions
         return await self._reuse_unstarted(
             m.ReplaceUnstarted(NO_REQUEST, *fields, waited_ms, max_wait_ms)
@@ -133,7 +144,7 @@ class EventOperations(BaseSession):
         partitions: int = 0,
         waited_ms: int | None = None,
     ) -> m.Published:
-        """Like `keep_pending`, and keep the fired events that no group has started."""
+        """Like `keep_pending`, but a fired event that no group has started also counts as pending."""
         fields = topic, partition, memoryview(batch), token, acks, partitions
         return await self._reuse_unstarted(m.KeepUnstarted(NO_REQUEST, *fields, waited_ms))
 
@@ -155,7 +166,7 @@ class EventOperations(BaseSession):
         partitions: int = 0,
         key: bytes | None = None,
     ) -> Change:
-        """Cancel a pending event. With `key`, an event that has another one is not found."""
+        """Cancel a pending event. With `key`, an event that has a different key is not found."""
         request = m.Change(NO_REQUEST, topic, partition, message_id, None, partitions, key)
         return cast("Change", (await self._router.call(request)).outcome)
 
@@ -260,14 +271,17 @@ class EventOperations(BaseSession):
         (await self._partition(topic, partition, partitions)).change(message_id, due_ms, done, key)
 
     async def _reuse(self, request: m.Replace) -> events.PublishResult:
+        """Validate a publish that may reuse message ids, and have the leader store it."""
         self._require(type(request))
         checked = self._admit_batch(request.batch)
         return events.PublishResult.of(await self._router.call(request), checked.count)
 
     async def _reuse_unstarted(self, request: m.ReplaceUnstarted | m.KeepUnstarted) -> m.Published:
+        """Like `_reuse`, for the requests that also consider fired events."""
         sent: m.Replace = request
         if request.waited_ms is not None and self._backend.metadata.view.feature_level < sent.level:
-            # During an upgrade, a call that has waited is judged as of now.
+            # The cluster is being upgraded, and some nodes do not know `waited_ms` yet. Send the
+            # request as if the call had been made just now.
             timely = Reuse.of(request)._replace(called_ms=0)
             target = request.topic, request.partition, request.batch, request.token
             sent = timely.request(NO_REQUEST, *target, request.acks, request.partitions)
@@ -276,6 +290,12 @@ class EventOperations(BaseSession):
         return await self._router.call(sent)
 
     def _submit_reuse(self, request: m.Replace, done: Done[m.Published]) -> Work | None:
+        """Queue a publish that may reuse message ids; see `submit_publish` for the result.
+
+        An event to replace may be *displaced*: a Kafka producer can have put it in a different
+        partition than our routing would. Searching for it needs a task, so in that case the
+        returned function does the work.
+        """
         self._require(type(request))
         reuse = Reuse.of(request)
         target = request.topic, request.partition, request.partitions
@@ -306,7 +326,11 @@ class EventOperations(BaseSession):
         *,
         reuse: Reuse = REPLACE,
     ) -> Work | None:
-        """Queue a batch for `target`: a topic, a partition and the expected partition count."""
+        """Validate a batch, and queue it in the partition; see `submit_publish` for the result.
+
+        `target` is the topic, the partition and the expected partition count. A plain publish has
+        an empty `token`.
+        """
         if (single := single_event(blob)) is not None:
             self.policy.charge(1)
         batch = single or self._admit_batch(blob)

@@ -1,4 +1,10 @@
-"""One client connection: reading, writing, backpressure and idle timeouts."""
+"""One client connection: reading, writing, backpressure and idle timeouts.
+
+Publishes and acks are handled in `_received`, a callback that runs when data arrives. Any other
+request, and any wait for memory, is handed to the connection's reading task. No further input is
+handled until that task has dealt with it, which keeps requests in order and slows a client that
+sends too much. Two more tasks write large output and watch for silence.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +50,7 @@ _PROGRESS_PING_S: Final = 1.0
 #: Keepalive pings come every 10 s. After this much silence, the node pings the client and pauses
 #: its deliveries: if the host is down, they would only use up delivery attempts.
 _PAUSE_AFTER_S: Final = 15.0
-#: The shortest wait for an answer from the host of a client that may stall.
+#: The shortest wait for an answer to a ping, in `_check_stalled`.
 _PROBE_MIN_S: Final = 1.0
 _TIMED_OUT: Final = "connection timed out: the client stopped sending or reading"
 
@@ -59,13 +65,17 @@ class ConnectionOptions:
 
 
 class Turns:
-    """How the connections of a node share its event loop with timers and heartbeats."""
+    """The queues that limit how many connection tasks are woken in one turn of the event loop.
+
+    All of a node's connections share them, so that a crowd cannot delay timers and heartbeats.
+    """
 
     def __init__(self, agenda: Agenda) -> None:
         self.soon = agenda.soon
         #: Requests that need a task, such as joining a group. Publishes and acks need none.
         self.requests = Lane(agenda, 16)
-        #: A separate lane, so that no request waits for a whole fleet to leave.
+        #: Connections that are closing. They have a separate lane, so that requests need not wait
+        #: while thousands of clients disconnect.
         self.closings = Lane(agenda, 8)
 
 
@@ -104,9 +114,9 @@ class Connection:
         self._waiting_since_s: float | None = None
         #: When the incomplete frame started, or the last ping during it; None between frames.
         self._partial_since_s: float | None = None
-        #: Ends the sleep of `_watch_idle`.
+        #: Cancelling this scope makes `_watch_idle` check the connection at once.
         self._watching = trio.CancelScope()
-        #: When a client that may stall was first pinged in its present silence.
+        #: When `_check_stalled` first pinged the client in its present silence.
         self._probed_s: float | None = None
         self._is_silent = False
         #: The work that the reading task must finish before the next message is handled.
@@ -173,8 +183,10 @@ class Connection:
             self.close(_TIMED_OUT)
 
     def _defer(self, resume: Callable[[], None]) -> None:
+        """Queue the wakeup of the reading task, in the lane for requests or in that for closings."""
         if self._next is None or self._protocol.state is State.CLOSED:
-            self._outbox.held = True  # Deliveries would only use up attempts.
+            # The client is leaving, so more deliveries would only use up their events' attempts.
+            self._outbox.held = True
             self._turns.closings.add(resume)
         else:
             self._turns.requests.add(resume)
@@ -192,7 +204,11 @@ class Connection:
         return now_s
 
     def _received(self, data: bytes | bytearray | memoryview) -> bool:
-        """Handle data from the client; return False if the reading task must take over."""
+        """Handle data from the client, and return False if the reading task must take over.
+
+        This is a callback of the poller. Any data shows that the client is alive, so deliveries
+        that were paused for its silence resume.
+        """
         if self._outbox.closing:
             return True  # Do not buffer input that will never be handled.
         self._waiting_since_s = None
@@ -208,7 +224,11 @@ class Connection:
         return self._next is None
 
     def _handle_buffered(self) -> Work | None:
-        """Handle the received messages until one may have to wait, and return the work for it."""
+        """Handle the received messages until one needs the reading task.
+
+        Return the work for that task: a request to handle, or a wait for capacity. Return None once
+        all complete messages are handled.
+        """
         protocol = self._protocol
         while protocol.cut:
             if self._overloaded():
@@ -249,10 +269,15 @@ class Connection:
             await trio.lowlevel.checkpoint()
 
     def _review_silence(self) -> None:
+        """Make `_watch_idle` check again now, because the limits on silence may have changed."""
         self._watching.cancel()
 
     def _check_idle(self) -> float | None:
-        """Return when to check again, or None if the client has been silent for too long."""
+        """Return when to check again, or None if the client has been silent for too long.
+
+        Well before that timeout, a client that normally sends pings is pinged and its deliveries
+        pause.
+        """
         now_s, until_s = trio.current_time(), self._deadline_s()
         if now_s < until_s - self._pause_s:
             return until_s - self._pause_s
@@ -261,10 +286,12 @@ class Connection:
         return until_s if now_s < until_s else None
 
     def _check_stalled(self, stall_s: float, ack_s: float) -> float | None:
-        """Check a client whose leases outlast a stall. Its host must still answer pings.
+        """Like `_check_idle`, for a client whose leases may outlast a stall of up to `stall_s`.
 
-        The events of a host that is down thus move after about one ack timeout, as others' do.
-        So do the events that a silent client has not started.
+        Such a client may be silent for that long, but its host's kernel must still acknowledge our
+        pings. The pings are timed by the ack timeout `ack_s`. If the host is down, its events thus
+        go to other members after about one ack timeout, as any client's do. If only the process is
+        silent, just the events that it has not started are taken back.
         """
         now_s, idle_s = trio.current_time(), self._options.idle_timeout_s
         since_s = self._deadline_s() - idle_s
@@ -272,7 +299,7 @@ class Connection:
         if now_s < since_s + probe_s:
             return since_s + probe_s
         host_answers = self._stream.host_answers()
-        # Without a way to tell a stalled process from a host that is down, no stall is allowed for.
+        # If we cannot tell a stalled process from a host that is down, the idle timeout applies.
         if now_s >= since_s + (idle_s if host_answers is None else max(stall_s, idle_s)):
             return None
         if self._probed_s is None:
@@ -318,10 +345,12 @@ class Connection:
                 await self._progress.wait()
 
     async def _reserve_frame(self) -> None:
+        """Wait until the node's input budget has room for the large frame that is arriving."""
         with trio.fail_after(self._options.idle_timeout_s):
             await self._intake.reserve(self._protocol.progress[1])
 
     async def _handle(self, message: m.Message) -> None:
+        """Handle a message in the reading task, and start a separate task for any slow part."""
         if isinstance(message, m.Closing):
             self._outbox.close()
             return
@@ -335,6 +364,7 @@ class Connection:
             self._spawn(partial(self._run_work, work, is_bulk=is_bulk))
 
     async def _run_work(self, work: Work, *, is_bulk: bool) -> None:
+        """Run the slow part of a request. A bulk response first waits for the output budget."""
         try:
             with await self._output.turn() if is_bulk else nullcontext():
                 await work()
@@ -347,6 +377,7 @@ class Connection:
         self._nursery.start_soon(task)
 
     def _overloaded(self) -> bool:
+        """Tell whether reading must pause, for too many open requests or too much unsent output."""
         inflight_bytes = self._requests.inflight_bytes
         return (
             (
@@ -358,6 +389,11 @@ class Connection:
         )
 
     def _send(self, message: m.Message) -> None:
+        """Queue a message. All messages of one turn are written together, by `_flush`.
+
+        A `Closing` message is the last one, and starts the time limit for the client to read the
+        rest.
+        """
         outbox = self._outbox
         is_closing = type(message) is m.Closing
         if not outbox.closing and (self._protocol.state is not State.CLOSED or is_closing):
@@ -370,10 +406,12 @@ class Connection:
 
     def _flush(self) -> None:
         self._outbox.flush()
-        if self._waiting_since_s is None:  # Reading may be paused until these responses.
+        # The reading task may be waiting for these responses to be written.
+        if self._waiting_since_s is None:
             self._progress.set()
 
     def _has_room(self) -> None:
+        """Resume reading and deliveries, because the outbox may have room again."""
         self._progress.set()
         if not self._outbox.closing:
             self._requests.session.wake()

@@ -62,13 +62,16 @@ _PUBLISH: Final = Kind.PUBLISH
 _SAVE_EVERY: Final = 16 * 1024 * 1024
 #: Increment when the layout of the views changes; views of other versions are rebuilt.
 _VIEWS_VERSION: Final = 12
-#: This version differs only in having a row per message id, which the dedup index converts.
+#: Views of this version are converted instead of rebuilt. They differ only in having a row per
+#: message id, which the dedup index converts.
 _CONVERTIBLE_VERSION: Final = 10
-#: A batch is in memory until it is written, about 100 bytes for a key.
+#: Obsolete keys are deleted in batches, because a batch holds about 100 bytes per key in memory.
 _DELETES_PER_BATCH: Final = 10_000
 
 
 class _Meta(msgspec.Struct, frozen=True, array_like=True):
+    """The header of a checkpoint: which log it belongs to, and how much of that log it reflects."""
+
     version: int
     log_id: bytes
     applied_lsn: int
@@ -76,7 +79,8 @@ class _Meta(msgspec.Struct, frozen=True, array_like=True):
     epoch: int
     rewritten_lsn: int
     epoch_starts: list[EpochStart]
-    #: The log's own files need not be durable up to `applied_lsn`.
+    #: How far the log's own files were synced. This can be below `applied_lsn`, because of the
+    #: journal.
     durable_lsn: int = 0
     #: See `Outcomes.known_from`. None in a checkpoint of 0.2.0 or earlier.
     outcomes_from: int | None = None
@@ -144,7 +148,8 @@ class PartitionState:
         *,
         watch: DiskWatch | None = None,
     ) -> None:
-        #: `Clock.retention_ms` at the last `observe_time`. Ids are deleted by this time at most.
+        #: `Clock.retention_ms` at the last `observe_time`. The deletion of ids never assumes a
+        #: later time.
         self.retention_ms = 2**63
         #: The log's start when a checkpoint last dropped the due times of deleted events.
         self._swept_lsn = 0
@@ -183,7 +188,7 @@ class PartitionState:
         self.applied_ms = 0
         #: Invariant: the views are a function of exactly the records below this.
         self.applied_lsn = 0
-        #: The offset of the next event there; None until a record has been applied.
+        #: The offset of the next event after `applied_lsn`; None until a record has been applied.
         self._applied_offset: int | None = None
         #: The end of the last GROUPS record. The live state of all segments that are deleted, or
         #: about to be, was rewritten before this LSN.
@@ -198,10 +203,12 @@ class PartitionState:
         self._window_ms: int | None = None
         #: The FIRE records of lower positions are deleted, or may be at any time. It never decreases.
         self.trimmed_position = log.segments()[0].start.position
-        #: The position in the last START record. Lower ones may still be in the log.
+        #: No group may start below this position, which the last START record gave. Lower positions
+        #: may still be in the log.
         self.deleted_below = 0
 
     def _add_view(self, prefix: bytes, create: Callable[[KeyValue], V]) -> V:
+        """Create a view on its own namespace of the store, and include it in checkpoints."""
         view = create(self._store.namespaced(prefix))
         self._views.append((prefix, view))
         return view
@@ -236,6 +243,7 @@ class PartitionState:
     def _apply_body(
         self, record: Record, value: Stored | Fired | None, ids: Mapping[bytes, int] | None
     ) -> None:
+        """Pass a record, or one part of an ATOMIC record, to the views that it changes."""
         if record.kind == _FIRE:
             due = value.due if isinstance(value, Fired) else records.read_due(record)
             self.timers.fire(due)
@@ -286,6 +294,7 @@ class PartitionState:
                 self.rewritten_lsn = record.next_lsn
 
     def _apply_change(self, record: Record) -> None:
+        """Apply a record of one of the less frequent kinds, or raise UnknownRecord."""
         match record.kind:
             case Kind.CANCEL:
                 offsets = records.read_cancel(record)
@@ -343,9 +352,11 @@ class PartitionState:
         self.timers.restore(Due(carry.due_ms[new], carry.offsets[new]), published[new])
 
     def _restore_ended(self, carry: Carry) -> None:
+        """Restore the ids, cancellations and last due times of carried events that are not pending."""
         offsets, ids = carry.offsets, carry.batch.ids()
         self.timers.keep_cancelled(carry.start, offsets[carry.cancelled])
-        # The others are known from their PUBLISH record.
+        # Only events whose PUBLISH record is deleted need this. The others are known from that
+        # record.
         orphans = ~carry.pending & (offsets < self._log.start_offset)
         self.dedup.restore({ids[i]: int(offsets[i]) for i in np.flatnonzero(orphans).tolist()})
         moved = orphans & (carry.due_ms != np.frombuffer(carry.batch.due, np.int64))
@@ -407,7 +418,7 @@ class PartitionState:
         return self._dedup_expiry.reached.lsn
 
     def drop_old_outboxes(self) -> None:
-        """Remove from the store's files the effects that were relayed. Does blocking I/O."""
+        """Compact the outbox's rows, so that relayed effects leave the store's files. Blocking I/O."""
         if self.outbox.is_used:
             self._store.compact(_OUTBOX[:-1], _OUTBOX + b"\0")
 
@@ -424,14 +435,15 @@ class PartitionState:
 
     @property
     def applied_clock_ms(self) -> int:
-        """The time of the last record applied, on the clock."""
+        """The time of the last record applied, converted from log time to the node's clock."""
         return self.applied_ms - self.times.offset_ms
 
     def window_at(self, clock_ms: int, window_ms: int) -> Place:
         """Return the point in the log where a dedup window that ends at `clock_ms` begins.
 
-        After a slow read, this is the point for the time at which the read began. A window that
-        kept moving could need another read for ever, and an earlier start only keeps more.
+        Finding the point reads the log, and so may raise ReadNeeded inside an attempt. The next
+        attempt then reuses that result, although its `clock_ms` is later. Otherwise every attempt
+        could need a new read. An earlier start is safe, because it only keeps more ids.
         """
         since_ms = self.times.before(self.age.credible(clock_ms) - window_ms)
         reads = CURRENT.reads
@@ -441,7 +453,7 @@ class PartitionState:
             return window_ms not in kept or kept[window_ms][0] > since_ms
 
         def read() -> None:
-            if is_missing():  # Several callers may have waited for it.
+            if is_missing():  # Another read may have found it while this one waited for its turn.
                 end = Place(self._log.end_lsn, self._log.next_offset)
                 first = first_since(self._log, since_ms)
                 kept[window_ms] = since_ms, end if first is None else Place(first.lsn, first.offset)
@@ -579,7 +591,9 @@ class Checkpoint:
     store: KeyValue
     #: Each view's changes, with the prefix of its keys.
     changes: Sequence[tuple[bytes, Changes]]
-    #: Keys of unused due times, and of receipts before `reached`, which are rescanned unless it is saved.
+    #: Keys to delete after the atomic write: unused due times, and the receipts before `reached`.
+    #: `reached` is saved only after them, so that a crash in between has those receipts found
+    #: again.
     forgotten: Iterator[bytes]
     reached: Place
     applied_lsn: int
@@ -592,14 +606,14 @@ class Checkpoint:
         while keys := list(islice(self.forgotten, _DELETES_PER_BATCH)):
             self.store.write((), keys)
         self.store.write([(_EXPIRED_KEY, msgspec.msgpack.encode(self.reached))])
-        for prefix, one in self.changes:
-            for start, stop in one.stale:
+        for prefix, view in self.changes:
+            for start, stop in view.stale:
                 self.store.delete_range(prefix + start, prefix + stop)
 
     def write_atomic_part(self) -> None:
-        """Write what recovery needs. Does blocking I/O."""
-        puts = ((prefix + key, value) for prefix, one in self.changes for key, value in one.puts)
-        deletes = (prefix + key for prefix, one in self.changes for key in one.deletes)
+        """Write all views' changes in one atomic batch, which is all that recovery needs. Blocks."""
+        puts = ((prefix + key, value) for prefix, view in self.changes for key, value in view.puts)
+        deletes = (prefix + key for prefix, view in self.changes for key in view.deletes)
         checkpoint_chain.write(self.store, puts, deletes)
 
 

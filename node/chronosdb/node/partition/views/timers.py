@@ -57,10 +57,11 @@ class Timers(View):
         self._slices = Slices(store)
         #: During an audit: the offsets whose timer has not been seen yet.
         self._unconfirmed = PendingSet()
-        #: When `expire` last left no due timer behind, or the leader began. A timer that is due
-        #: by then was overdue when it arrived.
+        #: When `expire` last took all due timers, or when this node began to lead. A timer with an
+        #: earlier due time was already overdue when it arrived, so its lateness is not the node's.
         self.caught_up_ms = now_ms
-        #: Since when the timers of the last `expire` have waited, unless all arrived overdue.
+        #: Since when the timers of the last `expire` had waited to be fired, for measuring
+        #: lateness. If all were overdue on arrival, this is the time of that call.
         self.waiting_since_ms = now_ms
         self._empty()
 
@@ -81,7 +82,8 @@ class Timers(View):
         #: None means that every pending timer is in the wheel.
         self.horizon_ms: int | None = None
         self._slices.clear()
-        #: Published since the last `place`. Most of a backlog fires at once and never needs a slot.
+        #: New timers since the last `place`. Most of a backlog fires at once, and never enters the
+        #: wheel.
         self._incoming: list[Due] = []
         #: The earliest due time that left the wheel while its FIRE record is still being written.
         self._taken_ms: int | None = None
@@ -111,7 +113,7 @@ class Timers(View):
         self.moved.update(zip(moved.offsets.tolist(), moved.due_ms.tolist(), strict=True))
 
     def restore_ended(self, due: Due) -> None:
-        """Restate the last due times of rescheduled events that were copied after they ended."""
+        """Restore the last due times of rescheduled events that were carried after they had ended."""
         self._ended.update(zip(due.offsets.tolist(), due.due_ms.tolist(), strict=True))
 
     def keep_cancelled(self, lsn: int, offsets: Int64s) -> None:
@@ -166,7 +168,7 @@ class Timers(View):
         return self.dues_of([offset]).get(offset)
 
     def dues_of(self, offsets: Sequence[int]) -> dict[int, int]:
-        """Map those of some events that were rescheduled to their latest due times, in few reads."""
+        """Return the latest due time of each of `offsets` that was ever rescheduled, in few reads."""
         dues: dict[int, int] = {}
         for known in filter(None, (self._saving_ended, self._ended, self.moved)):
             dues |= {offset: known[offset] for offset in offsets if offset in known}
@@ -206,7 +208,12 @@ class Timers(View):
                 self.horizon_ms = edge_ms
 
     def expire(self, now_ms: int, limit: int) -> Due:
-        """Take at most `limit` timers due at `now_ms` out of the wheel, in the order to fire them."""
+        """Take at most `limit` timers due at `now_ms` out of the wheel, in the order to fire them.
+
+        The events stay pending until their FIRE record is applied. If that record cannot be
+        written, the caller must return the timers with `put_back`. Due timers beyond the horizon
+        are loaded first, which may raise ReadNeeded.
+        """
         assert not self._incoming
         if now_ms < self.wheel.time_ms:
             self._keep_share(now_ms)
@@ -237,7 +244,11 @@ class Timers(View):
         self.wheel.insert(due.due_ms, due.offsets)
 
     def sweep(self, now_ms: int) -> None:
-        """Remove fired and cancelled timers from a follower's wheel, which never fires any."""
+        """Remove fired and cancelled timers from a follower's wheel.
+
+        A follower never calls `expire`, so its wheel would keep them. This takes out all due
+        timers, and puts back those whose events are still pending.
+        """
         self._keep_share(now_ms)
         waiting: list[Due] = []
         while True:
@@ -279,7 +290,7 @@ class Timers(View):
         return self._slices.view(start_ms, end_ms)
 
     def listed(self, view: TimerRange, portion: Portion) -> Due:
-        """Return the timers that are pending now in the time range that was read from `view`."""
+        """Return the timers of a portion read from `view`, updated to those that are pending now."""
         return self._valid(self._slices.complete(view, portion))
 
     @contextmanager
@@ -402,7 +413,10 @@ class Timers(View):
         self._saving_ended = {}
 
     def unused_dues(self, below: int, is_stored: Callable[[int], bool]) -> Iterator[bytes]:
-        """Yield the keys of the final due times of events that are gone. Does blocking I/O."""
+        """Yield the keys of the last due times of deleted events, for offsets under `below`.
+
+        This does blocking I/O.
+        """
         keys = [key for key, _ in self._store.scan(_ENDED, _ENDED + below.to_bytes(8, "big"))]
         yield from (key for key in keys if not is_stored(int.from_bytes(key[-8:], "big")))
 
@@ -420,7 +434,7 @@ class Timers(View):
         return self.pending.discard_many(offsets)
 
     def _uncount(self, offsets: Int64s, moved: dict[int, int]) -> None:
-        """Remove events from `counts`. `moved` has the due times of those that were rescheduled."""
+        """Remove events from `counts`. `moved` has the due times of any that were rescheduled."""
         if moved and (known := [offset for offset in offsets.tolist() if offset in moved]):
             self.counts.remove(Due(*np.array([[moved[o] for o in known], known], np.int64)))
             offsets = offsets[~np.isin(offsets, known)]
@@ -458,7 +472,11 @@ class Timers(View):
             self.horizon_ms = BEGINNING_MS
 
     def _load_at_once(self, taken: Sequence[Due] = ()) -> None:
-        """Load the next timers. If the read fails or stalls, put `taken` back into the wheel."""
+        """Read the next timers beyond the horizon into the wheel, without the background loader.
+
+        `taken` are timers that the caller has removed from the wheel. If the read fails or raises
+        ReadNeeded, they are put back.
+        """
         try:
             portions = self.read(self.missing())
         except Exception:

@@ -1,11 +1,15 @@
 """The commit loop: commits for all of a node's partitions, as leader or follower.
 
-In each turn, the partitions that have work decide their next records and stage them. The journal
-then makes all of those durable with one write and one fsync. During that fsync, the other
-partitions stage the next commit, which begins before the last one is applied. So neither the disk
-nor the CPU waits for the other, and the cost of a commit is shared more widely as the load grows.
+In each turn, the partitions that have work decide their next records and *stage* them: they append
+them to their logs and to the node's journal, both in memory. The journal then makes all staged
+records durable with one write and one fsync. During that fsync, the other partitions stage the next
+commit, which begins before the last one is applied. So neither the disk nor the CPU waits for the
+other, and the cost of a commit is shared more widely as the load grows.
 
-Each log's `LogWriter` decides which records go this way.
+From time to time the journal is *trimmed*: the logs' own files are written and synced, after which
+their entries in the journal are deleted.
+
+Each log's `LogWriter` decides which records go through the journal.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ from chronosdb.wal import DiskFull, Journal, Log, Point
 from chronosdb.wal.journal import JOURNAL_BYTES_MAX
 
 T = TypeVar("T")
-#: A log's part in a commit: its lock, which is held, and the callback for the fsync.
+#: A log's part in a commit: the lock that is held until the fsync ends, and the callback for then.
 _Entry: TypeAlias = tuple[LogLock, Work]
 
 #: The logs are synced and the journal is trimmed at this size, or this long after its first entry.
@@ -55,17 +59,18 @@ class CommitLoop:
         self.senders = Agenda(env.clock, self._wake)
         #: Work that no client waits for, and that many partitions have at the same moment.
         self.chores = Agenda(env.clock, self._wake, of_chores=True)
-        #: Held for a checkpoint that nothing waits for, so that many never compete with the turns.
+        #: Background checkpoints hold this, so that only one at a time competes with the turns.
         self.checkpointing = trio.Lock()
         self.closing = Closing()
-        #: When firings or deliveries waited too long for their turns and commits.
+        #: Records the firings and deliveries that waited too long for their turns and commits.
         self.lateness = Lateness()
         self._writer = JournalWriter(env, counters, self._wake)
         self._journal: Journal | None = None
         self._is_allowed: Callable[[], bool] = lambda: False
         #: Why the journal takes no entries in this turn; None if it does.
         self._closed: Bypass | None = Bypass.JOURNAL_OFF
-        #: Whether a write was turned away, which makes it worth preparing the journal.
+        #: Whether a writer has asked for the journal since the last `_prepare`. An idle node thus
+        #: does not prepare it.
         self._is_wanted = False
         self._reserve_after_s = -inf
         #: The logs of the next commit, and those of the commit under way.
@@ -80,13 +85,13 @@ class CommitLoop:
         #: Whether the journal is to be deleted, and so must take no entries.
         self._is_low_on_space = False
         self._trimming = trio.Lock()
-        #: Set when the next trim to begin has ended.
+        #: Set at the end of the next trim. A trim that is already running has taken its own event.
         self._trimmed = trio.Event()
-        #: Blocking work on the journal, which the loop's task does once all that is staged is
-        #: committed. Invariant: writers get no turn while there is any.
+        #: Blocking work on the journal, which `_run_jobs` does once all staged records are
+        #: committed. Invariant: writers get no turn while a job is queued or running.
         self._jobs: deque[Callable[[], Awaitable[None]]] = deque()
         self._has_job = Signal()
-        #: Whether that task is to allocate space for the journal, while the turns go on.
+        #: Whether `_run_jobs` is to allocate space for the journal. Turns go on during that.
         self._must_allocate = False
         #: The logs that will soon need more space.
         self._running_low: dict[Log, LogLock] = {}
@@ -97,16 +102,21 @@ class CommitLoop:
         self._journal, self._is_allowed = journal, is_allowed
 
     def ask_for_journal(self) -> Journal | Bypass:
-        """Return the journal, or why it takes no entries in this turn; and prepare it for the next."""
+        """Return the journal, or the reason why it takes no entries in this turn.
+
+        Asking also makes the loop open the journal, or allocate space in it, for the next turn.
+        """
         self._is_wanted = True
         if self._is_low_on_space:
             return Bypass.LOW_ON_SPACE
         return self._closed or self._journal or Bypass.JOURNAL_OFF
 
     def commit(self, log: Log, lock: LogLock, stored: Work, instead: LogLock | None = None) -> None:
-        """Hold `lock` until the records just staged in the journal are durable; then call `stored`.
+        """Include a log's newly staged records in the next commit, and call `stored` after its fsync.
 
-        A task that holds `lock` itself passes another to hold `instead`, and waits for that one.
+        This takes the log's `lock`, and releases it when the records are durable. A task that
+        already holds `lock` passes a second lock as `instead`. That one is then taken and released,
+        so the task can wait for it.
         """
         held = instead or lock
         assert not held.is_held
@@ -120,7 +130,7 @@ class CommitLoop:
             self._has_low_log.set()
 
     def void(self, directory: str) -> None:
-        """Keep a replay from bringing back a log's discarded records; see `Journal.void`."""
+        """Keep the journal's replay from restoring a log's discarded records; see `Journal.void`."""
         if self._journal is not None:
             self._journal.void(directory)
 
@@ -132,7 +142,7 @@ class CommitLoop:
             self._must_trim.set()
 
     async def wait_for_trim(self) -> None:
-        """Have the journal's present entries deleted, and wait until they are."""
+        """Start a trim, and wait until the journal's present entries are deleted."""
         if self._journal is not None and self._journal.nbytes:
             trimmed = self._trimmed
             self._has_entries.set()
@@ -152,7 +162,7 @@ class CommitLoop:
                 nursery.start_soon(self._keep_allocated)
                 await self._clock.drive(self._turn, self._wake)
         finally:
-            await self._writer.wait_for_thread()  # It may still be using the logs.
+            await self._writer.wait_for_thread()  # The thread may still be using the logs.
             for lock, _ in (*self._committing, *self._staged):
                 lock.release()
 
@@ -163,7 +173,12 @@ class CommitLoop:
             await self._clear()
 
     def _turn(self) -> float:
-        """Do the work that is due, and return when there will be more."""
+        """Run one turn of each agenda that has work, and return the wall time of the next work.
+
+        The senders go first. The writers then stage records, and a commit begins unless one is
+        running. The chores go last. The senders get further turns in between, so that no response
+        or delivery waits for the next step.
+        """
         writers, senders, now_ms = self.writers, self.senders, self._clock.now_ms()
         self._send(now_ms)
         if writers.due_ms <= now_ms and not self._jobs:
@@ -178,7 +193,7 @@ class CommitLoop:
         return min(inf if self._jobs else writers.due_ms, senders.due_ms, self.chores.due_ms)
 
     def _send(self, now_ms: int) -> None:
-        """End a commit whose fsync has returned, and give the senders a turn."""
+        """End any commit whose fsync has returned, run the senders, and prepare the journal."""
         while self._writer.has_ended:
             self._end_commit()
         if self.senders.due_ms <= now_ms:
@@ -212,6 +227,7 @@ class CommitLoop:
         self._has_job.set()
 
     async def _run_jobs(self) -> None:
+        """Do the journal's blocking work: allocations at any time, and jobs between commits."""
         while True:
             await self._has_job.wait()
             if self._must_allocate:
@@ -225,7 +241,11 @@ class CommitLoop:
             self._wake.set()
 
     def _prepare(self) -> None:
-        """Decide whether the journal takes the next turn's records, and allocate space for them."""
+        """Decide whether the journal takes the next turn's records, and allocate space for them.
+
+        If the journal is almost out of space, the writers wait for the allocation. If it is only
+        running low, the space is allocated in the background. A large journal also starts a trim.
+        """
         journal, self._is_wanted = self._journal, False
         if (
             journal is None
@@ -244,6 +264,7 @@ class CommitLoop:
             self._has_job.set()
 
     async def _reserve(self, journal: Journal) -> None:
+        """Allocate space for the journal. If the disk is full, have the journal deleted instead."""
         try:
             await self._threads.run(journal.reserve)
         except DiskFull:
@@ -258,11 +279,16 @@ class CommitLoop:
                 await self._allocate(*self._running_low.popitem())
 
     async def _allocate(self, log: Log, lock: LogLock) -> None:
-        if lock.files.value and log.is_running_low():  # A busy log asks again with its next commit.
+        # Skip a log whose files are in use. It asks again with its next commit.
+        if lock.files.value and log.is_running_low():
             async with lock.files:
                 await self._threads.run(log.allocate_ahead)
 
     async def _keep_trimmed(self) -> None:
+        """Trim the journal on request, or `_TRIM_S` after its first entry, until cancelled.
+
+        If the disk is too full for a trim, delete the whole journal instead.
+        """
         while True:
             if not self._unflushed:
                 await self._has_entries.wait()
@@ -275,7 +301,7 @@ class CommitLoop:
                 trimmed.set()
 
     async def _clear(self) -> None:
-        """Sync the logs and delete the whole journal. Writes go to their logs meanwhile."""
+        """Sync the logs and delete the whole journal. Writes go directly to their logs meanwhile."""
         if (journal := self._journal) is not None:
             self._is_low_on_space = True
             await self._between_turns(self._begin_flush)
@@ -285,7 +311,10 @@ class CommitLoop:
             self._reserve_after_s = trio.current_time() + _FULL_DISK_PAUSE_S
 
     async def _trim(self) -> bool:
-        """Sync the logs and delete their entries. Return False if the disk is too full for it."""
+        """Start a new journal segment, sync the logs, and delete the earlier segments.
+
+        Return False if the disk is too full for that.
+        """
         journal = self._journal
         assert journal is not None
 
@@ -310,6 +339,7 @@ class CommitLoop:
         return True
 
     async def _begin_flush(self) -> None:
+        """Choose the logs that the next `_flush` syncs: all that have entries in the journal now."""
         self._flushing |= self._unflushed
         self._unflushed = {}
 
@@ -322,7 +352,10 @@ class CommitLoop:
             del self._flushing[log]
 
     async def _between_turns(self, work: Callable[[], Awaitable[T]]) -> T:
-        """Run `work` in the loop's task, while nothing is staged. The caller holds `_trimming`."""
+        """Run `work` as a job, while no records are staged, and return its result.
+
+        The caller must hold `_trimming`.
+        """
         result = Future[T]()
 
         async def job() -> None:

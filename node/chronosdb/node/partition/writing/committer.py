@@ -1,10 +1,14 @@
 """The committer: the only writer of a partition's log and state, on its leader.
 
-In a turn of the commit loop it makes a *write group* of the queued proposals and the events that
-came due, and gives the group's records to the log writer. Followers receive them during the fsync.
-Once a quorum has them, the committer applies them, and only then responds. One group is under way
-at a time; `phases.py` lists its steps. The committer's own task does what must wait for the disk:
-reads, direct writes and deletions. The first failed write or sync stops the node (guarantee I15).
+Each change is submitted as a *proposal*. In a turn of the commit loop, the committer makes a *write
+group* of the queued proposals and the events that came due. It *decides* the group, which means
+validating each proposal and building its record, and gives the records to the log writer. Followers
+receive them during the fsync. Once a quorum has them, the committer applies them to the state, and
+only then responds. One group is under way at a time; `phases.py` lists its steps.
+
+All of that happens in callbacks. The committer's own task does only the work that must wait for the
+disk: slow reads, direct writes and deletions. The first failed write or sync stops the node
+(guarantee I15).
 """
 
 from __future__ import annotations
@@ -65,15 +69,18 @@ from chronosdb.wal import (
 )
 from chronosdb.wire.errors import ChronosError, InvalidArgument, Overloaded, Timeout
 
-#: Timers (16 bytes each) may fill a sixteenth of a write group, so bursts cannot starve publishes.
+#: A write group fires at most `group_bytes` / `_FIRE_SHARE` timers. At 16 bytes each they fill a
+#: sixteenth of it, so a burst of timers cannot starve publishes.
 _FIRE_SHARE: Final = 16 * 16
-#: Moving the dedup window reads the log. A proposal that finds a known id needs a window this
-#: recent; without such proposals, it moves after a thousandth of its length, or the maximum.
+#: Moving the dedup window reads the log, so it is done rarely. When a proposal finds a known id,
+#: the window must have moved within `_WINDOW_CHECK_MS`. Otherwise it moves after a thousandth of
+#: its length, or after `_WINDOW_CHECK_MAX_MS` if that is shorter.
 _WINDOW_CHECK_MS: Final = 1000
 _WINDOW_CHECK_MAX_MS: Final = 60_000
 _FULL_DISK_PAUSE_S: Final = 0.1
-#: Acks that nobody awaits join the next write group; frequent ones are first collected for this long.
-#: After twice this time they get their own commit, at a tick that all partitions share.
+#: Acks that nobody awaits join the next write group. If they are frequent, they are first collected
+#: for `_LINGER_MS`. If no group comes within twice that time, they get a commit of their own, at a
+#: multiple of `_LINGER_TICK_MS` so that all partitions share it.
 _LINGER_MS: Final = 100
 _LINGER_TICK_MS: Final = 50
 _acks_of: Final = attrgetter("acks")
@@ -92,18 +99,19 @@ class CommitOptions:
     #: A checkpoint is due after this many bytes of log, or this long after the first of them.
     checkpoint_bytes: int = 16 * 1024 * 1024
     checkpoint_interval_ms: int = 30_000
-    #: Erased bytes are removed from the files this long after the first erasure since the last time.
+    #: Erased bytes are removed from the files this long after an erasure. Further erasures within
+    #: that time share the removal.
     erasure_delay_ms: int = 3_600_000
     #: Bytes of queued publishes above which new ones fail with Overloaded.
     queue_bytes: int = 256 * 1024 * 1024
     dedup_window_ms: int = 7 * 24 * 3600 * 1000
-    #: See `Limits`; 0: none.
+    #: The topic's limits on delays and on pending events; see `Limits`. 0 means no limit.
     max_delay_ms: int = 0
     max_pending: int = 0
     #: The default `Acks` level of a publish.
     acks: int = Acks.QUORUM
-    #: One write group, about: large enough to make an fsync cheap per event, small enough not to
-    #: delay a timer by more than a few milliseconds.
+    #: The approximate size limit of a write group: large enough to make an fsync cheap per event,
+    #: and small enough not to delay a timer by more than a few milliseconds.
     group_bytes: int = 4 * 1024 * 1024
 
     @property
@@ -228,11 +236,15 @@ class Committer:
         self.listeners: list[Callable[[], None]] = []
 
     def review_time(self) -> None:
-        """Correct the log's time, if it needs that, without waiting for another write."""
+        """Write a CLOCK record now if the log's time is ahead of the clock; see `_must_correct`.
+
+        Otherwise the correction would wait for the partition's next write.
+        """
         if self._cycle.phase is IDLE and self._must_correct(self._env.clock.now_ms()):
             self._loop.writers.soon(self._turn)
 
     def _must_correct(self, now_ms: int) -> bool:
+        """Tell whether the log's time is ahead of the clock, and the cluster can correct it."""
         return self.stamper.needs_correction(now_ms) and self.feature_level() >= FeatureLevel.V4
 
     def submit(self, proposal: Proposal, *, awaited: bool = True) -> None:
@@ -260,7 +272,7 @@ class Committer:
         self._answers.owed.add(id(proposal))
 
     def hurry(self) -> None:
-        """Commit the proposals that nobody awaited without waiting for others."""
+        """Queue the proposals that nobody awaits now, instead of holding them for a shared commit."""
         if self._queue.end_linger():
             self._loop.chores.cancel(self.hurry)
             if self._cycle.phase is IDLE:
@@ -321,7 +333,7 @@ class Committer:
         return self._cycle.phase not in AT_REST
 
     def activity(self) -> tuple[Phase, float]:
-        """Return the phase, and for how many seconds the work under way has lasted."""
+        """Return the phase, and for how many seconds the present write group or deletion has run."""
         phase = self._cycle.phase
         return phase, 0.0 if phase in {IDLE, CLOSED} else trio.current_time() - self._cycle.began_s
 
@@ -333,11 +345,11 @@ class Committer:
         self._refusal = error
         self._schedule()
         self.replicated()
-        # Not left to `run`, because the task may be waiting for a disk that hangs.
+        # Refuse the requests in a callback, because the task may be waiting for a disk that hangs.
         self._loop.senders.soon(partial(self._refuse_unanswered, error))
 
     def replicated(self) -> None:
-        """Respond to the proposals that followers have now stored."""
+        """Schedule the responses that the followers' progress may now allow."""
         if self._cycle.phase is REPLICATING or self._deferred:
             self._loop.senders.soon(self._respond)
 
@@ -367,6 +379,7 @@ class Committer:
             await self._loop.closing.checkpoint(self._checkpointer.save)
 
     async def _run_jobs(self) -> None:
+        """Start taking turns, and run each job from `_in_task` until the committer has finished."""
         self._state.timers.caught_up_ms = self._env.clock.now_ms()
         self._rest(IDLE)
         while self._cycle.phase not in AT_REST or not self._is_over:
@@ -377,22 +390,27 @@ class Committer:
 
     @property
     def _is_over(self) -> bool:
+        """Whether the committer should end: it was deposed, or is stopping and has no work left."""
         has_work = (
             self._cycle.phase is not IDLE or bool(self._queue.waiting) or self._drop is not None
         )
         return self._refusal is not None or (self._stopping and not has_work)
 
     def _in_task(self, job: Callable[[], Awaitable[None]]) -> None:
+        """Hand a step that must wait for the disk to the committer's task."""
         self._job = job
         self._wake.set()
 
     def _rest(self, phase: Phase) -> None:
-        """Enter a phase that ends with a turn of the commit loop."""
+        """Enter IDLE or DECIDING, the phases that wait for a turn, and schedule that turn."""
         self._cycle.enter(phase)
         self._schedule()
 
     def _schedule(self) -> None:
-        """Ask the commit loop for the next turn, or end the task if there will be none."""
+        """Ask the commit loop for a turn: now if there is work, or else when the next timer is due.
+
+        If the committer has finished, wake its task instead, so that `run` returns.
+        """
         if (phase := self._cycle.phase) not in AT_REST:
             return
         if (self._stopping or self._refusal is not None) and self._is_over:
@@ -405,7 +423,11 @@ class Committer:
             self._loop.writers.at(due_ms + -due_ms % self._options.tick_ms, self._turn)
 
     def _turn(self) -> None:
-        """Begin the next write group, or decide the present one again."""
+        """Decide a write group, and go on to store it or to make the reads that it needs.
+
+        The group is a new one, unless the last must be decided again after a read or a failed
+        write. A requested deletion of segments goes before a new group.
+        """
         cycle = self._cycle
         if cycle.phase not in AT_REST or self._paused or self._refusal is not None:
             return
@@ -420,7 +442,7 @@ class Committer:
             self._begin_group(now_ms)
         try:
             decisions = cycle.reads.attempt(self._decide, cycle.proposals, now_ms)
-        except ReadNeeded as needed:  # The dedup window or the timers need it.
+        except ReadNeeded as needed:  # A read for the dedup window or the timers.
             self._read([(None, needed)])
         except CorruptRecord as error:
             step_down(self._replication, error)
@@ -431,6 +453,7 @@ class Committer:
                 self._store(decisions)
 
     def _begin_group(self, now_ms: int) -> None:
+        """Take the next write group's proposals from the queue. A group for timers may have none."""
         if now_ms >= self._queue.linger_ends_ms and self._queue.end_linger():
             self._loop.chores.cancel(self.hurry)
         proposals = self._queue.take() if self._queue.waiting else []
@@ -439,9 +462,14 @@ class Committer:
             self._throttle()
 
     def _throttle(self) -> None:
-        """Refuse the group's publishes, because checkpoints lag."""
-        self._checkpointer.changed()  # A new leader inherits the lag before it has written anything.
-        shed = [one for one in self._cycle.proposals if one.sheddable and not one.exclusive]
+        """Refuse the group's publishes, because checkpoints have fallen too far behind the log."""
+        # Wake the checkpointer: a new leader can inherit the lag before it has written anything.
+        self._checkpointer.changed()
+        shed = [
+            proposal
+            for proposal in self._cycle.proposals
+            if proposal.sheddable and not proposal.exclusive
+        ]
         self._counters.throttled += len(shed)
         message = (
             f"checkpoints of topic {self._limits.topic!r} lag behind its log because the"
@@ -452,20 +480,21 @@ class Committer:
     def _refuse(self, proposals: Sequence[Proposal], error: ChronosError) -> None:
         """Refuse those of `proposals` that are still in the write group."""
         ids = set(map(id, proposals))
-        every = self._cycle.take()
-        self._cycle.proposals += [one for one in every if id(one) not in ids]
-        self._answers.refuse([one for one in every if id(one) in ids], error)
+        in_group = self._cycle.take()
+        self._cycle.proposals += [proposal for proposal in in_group if id(proposal) not in ids]
+        self._answers.refuse([proposal for proposal in in_group if id(proposal) in ids], error)
 
     def _refuse_unanswered(self, error: ChronosError) -> None:
+        """Refuse every open proposal: in the write group, waiting for all replicas, or queued."""
         self._loop.chores.cancel(self.hurry)
         self._queue.end_linger()
-        deferred = [one for _, one in self._deferred]
+        deferred = [proposal for _, proposal in self._deferred]
         self._deferred.clear()
         unanswered = [*self._cycle.take(), *deferred, *self._queue.take_all()]
         self._answers.refuse(unanswered, copy_error(error))
 
     def _close(self, error: ChronosError) -> None:
-        """Fail all that still waits, both proposals and a deletion of segments, with `error`."""
+        """Fail all open proposals, and any requested deletion of segments, with `error`."""
         self._refuse_unanswered(error)
         assert not self._answers.owed, "a proposal was neither committed nor refused"
         if self._drop is not None:
@@ -478,8 +507,10 @@ class Committer:
     def _decide(self, proposals: Sequence[Proposal], now_ms: int) -> Decisions:
         """Validate proposals and build their log records, using one clock reading for all.
 
-        Nothing is written, so the call is safe to repeat unless it has taken due timers. Retention
-        requests also stop consumer groups from starting in segments about to be deleted.
+        Nothing is written, so the call can be repeated after a slow read. Due timers are taken out
+        of the wheel only at the end, when no proposal needs a read. Deciding has one more side
+        effect: a proposal from retention stops consumer groups from starting in segments about to
+        be deleted.
         """
         state, slide = self._state, self._slide_window
         if not 0 <= self._cycle.began_ms - self._window_checked_ms < self._window_check_ms:
@@ -507,7 +538,12 @@ class Committer:
         return decisions
 
     def _read(self, reads: Sequence[tuple[Proposal | None, ReadNeeded]]) -> None:
-        """Have the task make the reads that the group needs, and then decide it again."""
+        """Have the task make the reads that the group needs, and then decide the group again.
+
+        Each read comes with the proposal that needs it, if any, and a failed read refuses that
+        proposal. After `READS_MAX` reads the later proposals return to the queue, because due
+        timers wait for this group.
+        """
         cycle = self._cycle
         cycle.enter(READING)
         cycle.waits += len(reads)
@@ -530,7 +566,11 @@ class Committer:
         self._in_task(read_all)
 
     def _store(self, decisions: Decisions) -> None:
-        """Give a decided group to the log writer, or answer it if it writes nothing."""
+        """Give a decided group to the log writer, or answer it at once if it writes nothing.
+
+        Refused proposals are answered first. The records are staged in the journal if possible, and
+        are otherwise written directly by the task. `_stored` continues in both cases.
+        """
         cycle = self._cycle
         # An exclusive proposal is the only one in its group: see `ProposalQueue.take`.
         is_exclusive = bool(cycle.proposals) and cycle.proposals[0].exclusive
@@ -560,6 +600,11 @@ class Committer:
             self._in_task(partial(self._write_directly, group, must_sync))
 
     async def _write_directly(self, group: WriteGroup, must_sync: bool) -> None:
+        """Write a group straight to the log, with an fsync of its own instead of the journal's.
+
+        If the disk is full or the group is too large, its timers go back into the wheel, and
+        `_save_space` or `_split` decides what to try next.
+        """
         appended = partial(self._appended, group)
         try:
             written = await self._writer.write(
@@ -579,7 +624,10 @@ class Committer:
             self._stored()
 
     def _split(self, error: Exception) -> Phase:
-        """Halve a group that the log cannot take, and refuse a proposal that is too large alone."""
+        """Halve a group that is too large for the log, and return the phase to continue in.
+
+        A single proposal that is too large is refused.
+        """
         cycle = self._cycle
         if half := len(cycle.proposals) // 2:
             self._queue.put_back(cycle.take(half))
@@ -592,13 +640,17 @@ class Committer:
         return IDLE
 
     async def _save_space(self, error: Exception) -> Phase:
-        """Handle a full disk: refuse publishes, and write acks and firings into reserved space."""
+        """Handle a full disk, and return the phase to continue in.
+
+        The group's publishes are refused. Acks and firings are tried again without them, and may
+        then use the disk's reserved space.
+        """
         cycle = self._cycle
         self._writer.disk.full()
         self._loop.free_space()
         self._state.index.on_change()  # The indexer may have space to give back.
-        if shed := [one for one in cycle.proposals if one.sheddable]:
-            # The rest and the due timers try again before new publishes make the group too large.
+        if shed := [proposal for proposal in cycle.proposals if proposal.sheddable]:
+            # Decide the rest again at once, before new publishes can join it and make it too large.
             self._refuse(shed, Overloaded(f"no disk space for more events: {error}"))
             return DECIDING
         if self._stopping:
@@ -612,12 +664,17 @@ class Committer:
         return IDLE
 
     def _appended(self, group: WriteGroup, written: Sequence[Record]) -> None:
+        """Remember the group's records, which are now in the log, and start replicating them."""
         self._written = group, written
         if self._replication is not None:
             self._replication.appended(by_all=Acks.ALL in map(_acks_of, self._cycle.proposals))
 
     def _stored(self) -> None:
-        """Go on with the group under way, which is now durable on this node."""
+        """Continue with a write group that has become durable on this node.
+
+        Proposals with `acks=leader` are answered now. The others wait for a quorum, unless the node
+        is standalone.
+        """
         cycle = self._cycle
         if cycle.phase is CLOSED:  # The node is failing, and the journal's commit outlived `run`.
             return
@@ -630,9 +687,13 @@ class Committer:
         if self._replication is not None:
             self._replication.synced()
             if Acks.LEADER in map(_acks_of, cycle.proposals):
-                every = cycle.take()
-                cycle.proposals += [one for one in every if one.acks != Acks.LEADER]
-                self._answers.commit([one for one in every if one.acks == Acks.LEADER])
+                in_group = cycle.take()
+                cycle.proposals += [
+                    proposal for proposal in in_group if proposal.acks != Acks.LEADER
+                ]
+                self._answers.commit(
+                    [proposal for proposal in in_group if proposal.acks == Acks.LEADER]
+                )
         cycle.enter(REPLICATING)
         if self._replication is None:
             self._conclude(is_committed=True)
@@ -640,7 +701,10 @@ class Committer:
             self._respond()
 
     def _respond(self) -> None:
-        """Apply and answer the group under way once a quorum has it, or leadership is lost."""
+        """Conclude the write group once a quorum has it, or leadership is lost.
+
+        Also answer the earlier proposals with `acks=all` that every in-sync replica now has.
+        """
         replication = self._replication
         assert replication is not None
         if self._cycle.phase is REPLICATING:
@@ -653,6 +717,7 @@ class Committer:
                 self._answers.commit([self._deferred.popleft()[1]])
 
     def _conclude(self, *, is_committed: bool) -> None:
+        """Apply and answer a committed write group, or refuse an uncommitted one, and become idle."""
         assert self._written is not None
         (group, written), self._written = self._written, None
         try:
@@ -661,7 +726,8 @@ class Committer:
         except CorruptRecord as error:
             step_down(self._replication, error)
             is_committed = False
-        if not is_committed:  # Their outcome is unknown, which the refusal says.
+        # The records may yet be committed by the next leader. The error says that this is unknown.
+        if not is_committed:
             assert self._refusal is not None
             self._answers.refuse(self._cycle.take(), copy_error(self._refusal))
         elif self._cycle.proposals:
@@ -674,11 +740,15 @@ class Committer:
             # Duplicates wait too: the original may not be on all in-sync replicas yet.
             self._deferred += [(self._log.end_lsn, p) for p in proposals if p.acks == Acks.ALL]
             self.replicated()
-            proposals = [one for one in proposals if one.acks != Acks.ALL]
+            proposals = [proposal for proposal in proposals if proposal.acks != Acks.ALL]
         self._answers.commit(proposals)
 
     def _apply(self, group: WriteGroup, written: Sequence[Record]) -> None:
-        """Apply committed records to the state, and notify the listeners."""
+        """Apply committed records to the state, and notify the listeners.
+
+        The group still has its events in decoded form. They are passed to the state and put in the
+        cache, so that neither applying nor delivering them decodes the records again.
+        """
         published = iter(group.published)
         for record in written:
             value: Stored | Fired | None = None
@@ -723,9 +793,10 @@ class Committer:
         self._rest(IDLE)
 
     def _slide_window(self) -> bool:
-        """Update the dedup window unless it is less than a second old; return whether it was.
+        """Move the dedup window, unless it moved within the last second. Return whether it moved.
 
-        All attempts to decide a group use the time of the first, so that slow reads catch up.
+        All attempts to decide a group use the time of the first attempt. With a later time, each
+        attempt could need another slow read.
         """
         now_ms = self._cycle.began_ms
         if 0 <= now_ms - self._window_checked_ms < _WINDOW_CHECK_MS:

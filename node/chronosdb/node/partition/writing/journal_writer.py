@@ -1,7 +1,8 @@
-"""Makes one commit of the journal at a time durable, without a task.
+"""Writes and syncs the journal's commits, one at a time and without a task.
 
-A thread writes and syncs, because either call can hang. With `async_fsync`, and while the disk shows
-that it works, the event loop writes to the page cache itself and the kernel syncs the file.
+Normally a thread does both, because either call can hang. With `async_fsync`, the event loop writes
+to the page cache itself and the kernel syncs the file, but only while recent commits show that the
+disk is working.
 """
 
 from __future__ import annotations
@@ -21,11 +22,12 @@ from chronosdb.wal import Journal
 #: Even a write to the page cache blocks once the file system's own journal waits for a hung disk.
 #: The event loop therefore writes only this soon after an fsync has returned.
 _TRUST_S: Final = 0.25
-#: If a write blocks it for this long all the same, it makes none for `_DISTRUST_S`.
+#: If a write still blocks the event loop for `_STALL_S`, the thread makes all for `_DISTRUST_S`.
 _STALL_S: Final = 0.1
 _DISTRUST_S: Final = 60.0
-#: Blocking for a thread's quick commit is cheaper than competing with it for the GIL. The event
-#: loop does so until this many commits in a row were not quick.
+#: Blocking for a thread's quick commit is cheaper than competing with the thread for the GIL. The
+#: event loop therefore blocks, unless the last `_SLOW_COMMITS` commits each took `_QUICK_S` or
+#: more.
 _QUICK_S: Final = 0.001
 _SLOW_COMMITS: Final = 8
 
@@ -46,7 +48,7 @@ IDLE, IN_THREAD, IN_KERNEL = Phase
 
 @final
 class JournalWriter:
-    """Chooses who makes a commit, and sets `wake` when that one has ended."""
+    """Runs each commit in a thread or in the kernel, and sets `wake` when the commit has ended."""
 
     def __init__(self, env: Environment, counters: DiskCounters, wake: Signal) -> None:
         self._threads = env.threads
@@ -55,7 +57,7 @@ class JournalWriter:
         self._wake = wake
         self._disk = DiskMonitor("the journal", counters)
         self.phase = IDLE
-        #: Whether the commit under way waits for `end`, and its error if it has failed.
+        #: Whether the commit has finished and `end` must be called, and its error if it failed.
         self.has_ended = False
         self._error: BaseException | None = None
         #: When the last commit began, and how long it took.
@@ -65,7 +67,10 @@ class JournalWriter:
         self._distrusted_until_s = self._synced_s = -inf
 
     def begin(self, journal: Journal) -> None:
-        """Begin to make the staged entries durable. On a fast disk, that has ended on return."""
+        """Begin to write and sync the staged entries. Call `end` once `has_ended` is True.
+
+        On a fast disk, the commit has already ended when this returns.
+        """
         assert self.phase is IDLE
         journal.cut()
         if self._threads.can_start_sync() and self._begin_in_kernel(journal):
@@ -81,7 +86,7 @@ class JournalWriter:
         self.phase = IN_THREAD
 
     def end(self, journal: Journal) -> None:
-        """Take the outcome of a commit that has ended. Raise LogFailed unless it is durable."""
+        """Finish a commit that has ended, and record its duration. Raise LogFailed if it failed."""
         assert self.has_ended
         self._synced_s = self._clock.now_s()
         if self.phase is IN_KERNEL:
@@ -102,6 +107,10 @@ class JournalWriter:
                 await self._wake.wait()
 
     def _begin_in_kernel(self, journal: Journal) -> bool:
+        """Write the commit on the event loop, and have the kernel sync it.
+
+        Return False if a thread must take over: the disk may be hanging, or the kernel has refused.
+        """
         self._began_s = began_s = self._clock.now_s()
         if not self._distrusted_until_s <= began_s < self._synced_s + _TRUST_S:
             return False

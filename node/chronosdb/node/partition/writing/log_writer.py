@@ -1,7 +1,8 @@
-"""The log writer: makes a leader's or a follower's new records durable, by one of two ways.
+"""The log writer: makes a leader's or a follower's new records durable, in one of two ways.
 
-Usually it *stages* them, and the node's commit journal makes them durable together with those of
-other partitions. If that is not possible, the caller's task has it write them *directly* to the log.
+Usually it *stages* them, and the node's commit journal makes them durable together with the records
+of other partitions. If the journal cannot take them, the caller awaits a *direct* write, which
+appends them to the log's own files and syncs those.
 """
 
 from __future__ import annotations
@@ -26,8 +27,9 @@ from chronosdb.wal.journal import ENTRY_BYTES_MAX
 
 Written: TypeAlias = Callable[[Sequence[Record]], None]
 
-#: A journal that has turned records away opens or doubles its space for the next turn. This many
-#: turns bring it from nothing to room for its largest entry.
+#: How many turns `_commit_part` offers its records to the journal. After each refusal the journal
+#: opens or doubles its space, and this many turns take it from nothing to room for its largest
+#: entry.
 _JOURNAL_TURNS: Final = 6
 
 
@@ -45,7 +47,7 @@ class LogWriter:
         counters: DiskCounters,
         name: str,
     ) -> None:
-        """With a `sync_interval_ms`, writes do not wait for their sync unless they ask to."""
+        """With `sync_interval_ms`, the log is synced periodically instead of at each write."""
         self._threads = threads
         self._loop = loop
         self._log = log
@@ -54,16 +56,17 @@ class LogWriter:
         self._interval_ms = sync_interval_ms
         self._counters = counters
         self.disk = DiskMonitor(f"partition {name}", counters)
-        #: Why the next direct write is one.
+        #: Why the journal last refused records. The next direct write is counted under this reason.
         self._bypass = Bypass.CATCH_UP
         self._unsynced = Signal()
 
     def stage(
         self, drafts: Sequence[Draft], nbytes: int, committed_lsn: int, stored: Work
     ) -> list[Record] | None:
-        """Stage new records, and call `stored` once they are durable. Only in a writers' turn.
+        """Stage new records in the journal and return them. `stored` is called once they are durable.
 
-        Return None, with nothing changed, if they need `write`.
+        Call this only in a turn of the commit loop's writers. If the journal cannot take the
+        records, nothing changes and the result is None; the caller must then use `write`.
         """
         if (journal := self._journal_for(nbytes, seals=drafts[0].kind == SEAL_KIND)) is None:
             return None
@@ -72,7 +75,11 @@ class LogWriter:
         return records
 
     def stage_copy(self, raw: bytes, committed_lsn: int, stored: Work) -> list[Record] | None:
-        """Stage a leader's records as `stage` does; None means `write_copy`. Raises BadCopy."""
+        """Like `stage`, for a follower's copy of the leader's records. After None, use `write_copy`.
+
+        Raises:
+            BadCopy: the bytes are not records that continue this log.
+        """
         if (journal := self._journal_for(len(raw), seals=False)) is None:
             return None
         records = journal.copy(self._log, raw, committed_lsn)
@@ -83,7 +90,11 @@ class LogWriter:
         return records
 
     def _journal_for(self, nbytes: int, *, seals: bool, has_lock: bool = False) -> Journal | None:
-        """Return the journal if it takes these records. This is the only place that decides it."""
+        """Return the journal if it can take `nbytes` of records now. Otherwise note why not.
+
+        This is the only place that chooses between the journal and a direct write. `seals` says
+        that the records end a segment, and `has_lock` that the caller itself holds the log's lock.
+        """
         if self._interval_ms is not None:
             self._bypass = Bypass.PERIODIC
         elif not isinstance(journal := self._loop.ask_for_journal(), Journal):
@@ -109,7 +120,11 @@ class LogWriter:
         must_sync: bool,
         before_sync: Callable[[list[Record]], None] | None,
     ) -> list[Record]:
-        """Append records to the log and sync it. `emergency` lets them use the disk's reserve.
+        """Append records directly to the log, sync it, and return them.
+
+        `emergency` lets the records use the disk's reserve. `must_sync` forces a sync even if the
+        log is otherwise synced periodically. `before_sync` is called between the write and the
+        sync.
 
         Raises:
             DiskFull, TooLarge: nothing was written.
@@ -128,9 +143,10 @@ class LogWriter:
     async def write_copy(self, raw: bytes, committed_lsn: int, written: Written) -> None:
         """Append a leader's records durably; see `Log.copy`. The caller holds the lock.
 
-        A direct write repeats each of the leader's syncs, so a follower that had missed many small
-        write groups would catch up no faster than they were written. Those go through the journal.
-        `written` gets the records as they become durable; a full disk may end that early.
+        A direct write must repeat each of the leader's syncs, so a follower that had missed many
+        small write groups would catch up no faster than they were written. Such records are
+        therefore split into parts that go through the journal. `written` is called with the records
+        as they become durable. If the disk fills up, this may return before all are written.
         """
         log = self._log
         parts = []
@@ -144,7 +160,11 @@ class LogWriter:
                 return
 
     async def _commit_part(self, raw: bytes, committed_lsn: int, written: Written) -> bool:
-        """Commit records through the journal while holding the lock; return whether it took them."""
+        """Commit records through the journal, and return whether it took them.
+
+        The caller holds the log's lock. A journal that is closed or full gets a few turns to make
+        room.
+        """
         if len(raw) > self._log.reserved_bytes:
             with suppress(DiskFull, TooLarge):  # A direct write can do with less.
                 await self._threads.run(self._log.reserve, len(raw))
@@ -157,7 +177,10 @@ class LogWriter:
         return False
 
     async def _commit_in_turn(self, raw: bytes, committed_lsn: int, written: Written) -> bool:
-        """Offer records to the journal in the writers' next turn, and wait for their commit."""
+        """Offer records to the journal in the writers' next turn, and wait until they are durable.
+
+        Return False if the journal did not take them.
+        """
         is_staged = Future[bool]()
         is_durable = trio.Event()
         committing = LogLock()
@@ -183,16 +206,18 @@ class LogWriter:
             return True
         finally:
             self._loop.writers.cancel(stage)
-            # The log must stay locked during a commit, which ends with the loop at the latest.
+            # Even if cancelled, wait for a commit that has begun, because the caller must keep the
+            # log locked during it. The commit loop releases `committing` at the latest when it
+            # ends.
             with trio.CancelScope(shield=True):
                 async with committing:
                     pass
 
     async def run(self) -> None:
-        """Sync the log one interval after each first unsynced write, until cancelled."""
+        """With periodic syncs, sync the log one interval after an unsynced write, until cancelled."""
         if self._interval_ms is None:
             return
-        self._unsynced.set()  # The log's previous writer may have left some.
+        self._unsynced.set()  # The log's previous writer may have left unsynced records.
         while True:
             await self._unsynced.wait()
             await trio.sleep(self._interval_ms / 1000)
@@ -206,6 +231,7 @@ class LogWriter:
         must_sync: bool,
         before_sync: Callable[[list[Record]], None] | None,
     ) -> list[Record]:
+        """Run `append` in a thread, and sync the log unless a periodic sync will do."""
         sync = timed(self._log.sync) if must_sync or self._interval_ms is None else None
         # Without a callback, one hand-over to the thread serves both steps.
         records, took_s = await self._threads.run(_write, append, None if before_sync else sync)

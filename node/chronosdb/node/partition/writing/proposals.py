@@ -1,4 +1,8 @@
-"""Proposals to the committer for publishes, consumer groups and epochs."""
+"""Proposals to the committer for publishes, consumer groups and epochs.
+
+Each implements `Proposal` of `staging.py`. The committer calls `decide` to get the log record,
+perhaps more than once, and later calls either `committed` or `refused`.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +39,8 @@ _OVERHEAD: Final = 128
 _JOINED_RUNS: Final = 4096
 #: Bytes of conflicting ids listed in an error. As text they may be three times as long.
 _NAMED_BYTES: Final = 16 * 1024
-#: An incarnation that is further ahead than this is from a deleted topic and a wrong clock.
+#: A group's new incarnation gets a later time than the last one that its name had. If that one is
+#: further ahead than this, it came from a deleted topic and a wrong clock, and is ignored.
 _INCARNATION_LEAD_MS: Final = 1000
 
 #: Receives the error, or None once the write is durable.
@@ -84,15 +89,15 @@ class PublishProposal:
 
     @cached_property
     def _read(self) -> set[tuple[int, int]]:
-        """The comparisons that were made with events read from disk."""
+        """The keys of `_existing` whose events were read from disk, and need not be read again."""
         return set()
 
     @classmethod
     def decide_together(cls, singles: Sequence[PublishProposal], staging: Staging) -> Draft | None:
         """Build one PUBLISH record for requests that each hold a `SingleEvent`.
 
-        Return None if an id is not new. After that or an error nothing is staged, and the requests
-        must be decided one by one, because their outcomes may differ.
+        Return None if any id is not new. In that case, or after an error, nothing is staged. The
+        requests must then be decided one by one, because their outcomes may differ.
         """
         events: list[SingleEvent] = []
         offsets: dict[bytes, int] = {}
@@ -147,6 +152,7 @@ class PublishProposal:
         ]
 
     def _note_states(self, staging: Staging) -> None:
+        """Add to the result whether each duplicate's original is pending, fired or cancelled."""
         assert self._placement is not None
         offsets, duplicates = self._placement.offsets, self._placement.duplicates
         if offsets and duplicates:
@@ -163,7 +169,11 @@ class PublishProposal:
     def _without_duplicates(
         self, staging: Staging, ids: list[bytes], known: list[int | None]
     ) -> tuple[EventBatch, list[bytes]]:
-        """Return the new events and their ids. Each duplicate gets the offset of its original."""
+        """Return the batch's new events and their ids, and note every event's offset for the result.
+
+        `known` has the offset at which each id is already stored, or None. A duplicate gets the
+        offset of its original, which may also be earlier in this batch.
+        """
         self._compare(staging, known)
         batch = self._batch
         offsets: list[int] = []
@@ -186,6 +196,7 @@ class PublishProposal:
         return (batch.select(new) if new else batch), [ids[i] for i in new]
 
     def _repeats(self, staging: Staging, i: int, offset: int) -> bool | None:
+        """Tell whether event `i` is a duplicate of the event at `offset`. None means a conflict."""
         return staging.is_duplicate(offset, self._existing[i, offset])
 
     def _conflicts(
@@ -207,23 +218,28 @@ class PublishProposal:
         return names
 
     def _compare(self, staging: Staging, known: list[int | None]) -> None:
-        """Compare events with stored ones of the same id. Raises ReadNeeded if not in memory."""
-        cold: list[tuple[int, int]] = []
+        """Compare each event with the stored event of the same id, and fill in `_existing`.
+
+        Raises:
+            ReadNeeded: some stored events are not in memory. The read compares them.
+        """
+        on_disk: list[tuple[int, int]] = []
         for i, offset in enumerate(known):
             if offset is None:
                 continue
-            # An offset of this write group may hold another event the next time: compare again.
+            # Compare again at every attempt: an offset that is only staged in this write group may
+            # hold another event when the group is decided again.
             if (stored := staging.in_memory(offset)) is not None:
                 row = offset - stored.start
                 self._existing[i, offset] = Existing.of(self._batch, i, stored.batch, row)
             elif (i, offset) not in self._read:
-                cold.append((i, offset))
+                on_disk.append((i, offset))
 
         def compare(i: int, offset: int, page: Page, row: int) -> None:
             self._existing[i, offset] = Existing.of(self._batch, i, page.batch, row)
             self._read.add((i, offset))
 
-        staging.read_first(cold, compare)
+        staging.read_first(on_disk, compare)
 
 
 class SettleProposal:
@@ -243,7 +259,7 @@ class SettleProposal:
         reason: SettleReason,
         on_committed: Callable[[Sequence[Run]], None] | None = None,
     ) -> None:
-        """`on_committed` gets all runs, before any outcome is reported."""
+        """`on_committed` is called with all settled runs, before any `outcome` callback."""
         self._on_committed = on_committed
         self._group = group
         self._state = state
@@ -295,7 +311,7 @@ class SettleProposal:
     def _report(self, error: ChronosError | None) -> None:
         for outcome in self._outcomes:
             outcome(error)
-        # The callbacks refer to the group, which keeps its last proposal.
+        # Break a cycle: the callbacks refer to the group, which keeps its last proposal.
         self._outcomes.clear()
         self._on_committed = None
 
@@ -352,7 +368,7 @@ def roster(
 
 
 def failure(state: GroupState, note: records.FailureNote) -> WriteProposal:
-    """Build a proposal that explains a failed delivery. It is dropped under overload."""
+    """Build a proposal that logs why a delivery failed. It is dropped under overload."""
 
     def draft(staging: Staging) -> Draft | None:
         if not staging.is_current(note.group, state):
@@ -368,7 +384,11 @@ def withdraw(
     by_group: Sequence[tuple[str, GroupState, SettleReason, RunSet]],
     outcome: Outcome,
 ) -> WriteProposal:
-    """Build a proposal that withdraws positions from all groups, and from each one given."""
+    """Build a proposal that withdraws fired events, in one atomic record.
+
+    The positions in `everywhere` are withdrawn from all groups. Each entry of `by_group` settles
+    more positions in one group, unless that group is reset or deleted first.
+    """
 
     def draft(staging: Staging) -> Draft | None:
         when = staging.now_ms, staging.epoch
@@ -428,6 +448,7 @@ def begin_epoch(node_id: str, epoch: int, outcome: Outcome) -> WriteProposal:
 
 
 def _group_draft(staging: Staging, group: str, start: int) -> Draft:
+    """Stage a group's creation or reset, and build its GROUP record. `ENDED` deletes the group."""
     staging.groups[group] = start != records.ENDED
     if start != records.ENDED:
         start = max(start, staging.state.first_position)
